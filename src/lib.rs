@@ -60,6 +60,7 @@
 //! | [`core::wire`] | encrypted datagrams, records, codec, keyring |
 //! | [`core::membership`] | members and failure detection (SWIM, on foca) |
 //! | [`core::netdb`] | network database: logs, entries, dissemination, anti-entropy |
+//! | `core::paths` | tunnels, relays and hole punching for members that the advertised addresses do not connect |
 //! | [`core::watch`] | subscriptions to table changes |
 //! | [`core::tables`] | Weft's own tables: name, scope, key and record |
 //! | [`core::ipam`], [`core::allocator`] | state replicated by Raft: networks, VNIs, pools, blocks, members |
@@ -93,6 +94,7 @@
 //! - **Barrier**: a wait until every live member of a network has received a write.
 //! - **Block**: range of addresses of a subnet that the leader leases to one node, which then assigns them without the leader.
 //! - **Boot**: number of one start of a node's process, not of its host. It increases with every start.
+//! - **Card**: the signed keys and addresses of a node, which another one needs for a tunnel to it.
 //! - **Carry**: a node carries a network if it keeps a replica of its entries: the cluster scope, and each network that it is
 //!   attached to.
 //! - **Cluster scope**: tables that every node has: attachments, certificates, and the decisions of Raft.

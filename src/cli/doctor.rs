@@ -3,9 +3,14 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use futures_util::future::OptionFuture;
+use serde::Serialize;
 use weft_api::{
     client::{Client, ClientError},
-    http::{Exit, types::Status},
+    http::{
+        Exit,
+        paths::{NatStatus, PortChoice},
+        types::Status,
+    },
 };
 use weft_containers::docker::engine;
 use weft_controller::{HostSetup, check_host, engine_findings, kernel_finding, port_users};
@@ -31,6 +36,16 @@ use super::{
 const STATUS_WITHIN: Duration = Duration::from_secs(7);
 /// Time limit for the answers of the Docker engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(2);
+/// Time limit for the public address, which the daemon knows.
+const NAT_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Serialize)]
+struct DoctorReport<'a> {
+    #[serde(flatten)]
+    diagnosis: &'a Diagnosis,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nat: Option<NatStatus>,
+}
 
 pub(super) async fn run(
     client: &Client,
@@ -39,7 +54,13 @@ pub(super) async fn run(
     config: Option<&Path>,
 ) -> Result<(), CliError> {
     let diagnosis = diagnose(client, given, config).await?;
-    output.answer(&diagnosis, show)?;
+    // A daemon that is missing, frozen or older has its own finding.
+    let nat = client.clone().with_deadline(NAT_WITHIN).nat().await;
+    let report = DoctorReport {
+        diagnosis: &diagnosis,
+        nat: nat.ok().flatten(),
+    };
+    output.answer(&report, show)?;
     match diagnosis
         .findings
         .iter()
@@ -128,6 +149,8 @@ async fn check_without_daemon(config: &Config, host: &HostDefaults, has_daemon: 
         address: config.advertise.map(|it| it.ip).or(listen).or_else(routed),
         port: config.listen.port(),
         peers: peers.clone(),
+        has_tunnels: false,
+        dialed_port: None,
         tunnel_ports: [TunnelSettings::PORT].into(),
         encrypted_ports: [].into(),
         data: config.data_dir.clone(),
@@ -185,7 +208,7 @@ fn used_ports(own: u16) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn show(diagnosis: &Diagnosis) -> String {
+fn show(DoctorReport { diagnosis, nat }: &DoctorReport<'_>) -> String {
     let mut lines = String::new();
     for check in Check::ALL {
         let mut findings = diagnosis.findings.iter();
@@ -198,10 +221,25 @@ fn show(diagnosis: &Diagnosis) -> String {
         };
         lines += &format!("{:<12} {state}\n", label(check));
     }
+    if let Some(nat) = nat {
+        lines += &format!("{:<12} {}\n", "nat", show_nat(nat));
+    }
     for finding in &diagnosis.findings {
         lines += &format!("\n{}", show_finding(finding, ""));
     }
     lines
+}
+
+fn show_nat(nat: &NatStatus) -> String {
+    let Some((address, kind)) = nat.public_address.zip(nat.kind) else {
+        return "public address unknown: no member has answered over UDP".to_owned();
+    };
+    let kind = if kind == PortChoice::RandomPorts {
+        "random ports, so paths to other hosts behind NAT are relayed".to_owned()
+    } else {
+        label(kind).replace('_', " ")
+    };
+    format!("public address {address}, {kind}")
 }
 
 /// Shows a finding and its command. `place` follows the name of the check.

@@ -1,12 +1,16 @@
-//! `weft members` and `weft node label`.
+//! `weft members`, `weft node add` and `weft node label`.
 
 use std::time::Duration;
 
 use weft_api::{
     client::{Client, ClientError},
-    http::types::{Member, MemberState},
+    http::{
+        paths::{ListedMember, MemberPath},
+        types::{Member, MemberState},
+    },
 };
 use weft_core::model::{LabelChange, Labels, Name, UnixMillis};
+use weft_daemon::config::Seed;
 use weft_transport::clock;
 
 use super::{
@@ -16,8 +20,8 @@ use super::{
 };
 
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), CliError> {
-    let mut members = client.members().await?;
-    members.sort_by(|a, b| (&a.name, a.node).cmp(&(&b.name, b.node)));
+    let mut members = client.members_with_paths().await?;
+    members.sort_by_key(|listed| (listed.member.name.clone(), listed.member.node));
     let now = clock::wall();
     output.answer(&members, |members| show_members(members, now))?;
     Ok(())
@@ -54,12 +58,17 @@ fn show_labels(labels: &Labels) -> String {
         .collect()
 }
 
-pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
-    let columns = [
+/// Shows the column PATH only if a path is not direct.
+pub(super) fn show_members(members: &[ListedMember], now: UnixMillis) -> String {
+    let mut paths = members.iter().filter_map(|listed| listed.path);
+    let has_tunnels = paths.any(|path| path != MemberPath::Direct);
+    let mut columns = vec![
         "NAME", "NODE", "ADDRESS", "STATE", "SINCE", "RTT", "HEALTH", "ROLE", "LABELS", "VERSION",
     ];
+    columns.extend(has_tunnels.then_some("PATH"));
     let mut listing = Listing::new(&columns);
-    for member in members {
+    for listed in members {
+        let member = &listed.member;
         let tone = match member.state {
             MemberState::Alive => Tone::Plain,
             MemberState::Suspect => Tone::Warning,
@@ -73,27 +82,26 @@ pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
             (false, true) => "voter",
             (false, false) => "-",
         };
-        listing.row(
-            tone,
-            vec![
-                format!("{name}{here}"),
-                member.node.to_string(),
-                member.address.to_string(),
-                show_state(member),
-                show_duration(age(member.since_ms, now)),
-                member.rtt_us.map_or_else(none, show_rtt),
-                member
-                    .health
-                    .percent
-                    .filter(|_| matches!(member.state, MemberState::Alive | MemberState::Suspect))
-                    .map_or_else(none, |share| format!("{share} %")),
-                role.to_owned(),
-                member.labels.to_string(),
-                member.version.clone().unwrap_or_else(none),
-            ],
-        );
+        let mut cells = vec![
+            format!("{name}{here}"),
+            member.node.to_string(),
+            member.address.to_string(),
+            show_state(member),
+            show_duration(age(member.since_ms, now)),
+            member.rtt_us.map_or_else(none, show_rtt),
+            member
+                .health
+                .percent
+                .filter(|_| matches!(member.state, MemberState::Alive | MemberState::Suspect))
+                .map_or_else(none, |share| format!("{share} %")),
+            role.to_owned(),
+            member.labels.to_string(),
+            member.version.clone().unwrap_or_else(none),
+        ];
+        cells.extend(has_tunnels.then(|| show_path(listed)));
+        listing.row(tone, cells);
     }
-    let notes = members.iter().filter_map(|member| {
+    let notes = members.iter().filter_map(|ListedMember { member, .. }| {
         let away = member.away?;
         let (count, left) = (away.endpoints, show_duration(Duration::from_secs(away.kept_for_s)));
         let name = show_name(member);
@@ -104,6 +112,28 @@ pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
         "" => table,
         notes => format!("{}\n\n{notes}", table.trim_end()),
     }
+}
+
+fn show_path(listed: &ListedMember) -> String {
+    match (&listed.relay, listed.path) {
+        (Some(relay), _) => format!("via {relay}"),
+        (None, Some(path)) => weft_core::diagnosis::label(path),
+        (None, None) => none(),
+    }
+}
+
+/// Lets the host that waits at this name or address join.
+pub(super) async fn add(client: &Client, output: Output, host: &Seed) -> Result<(), CliError> {
+    let addresses = weft_daemon::lookup_seed(host).await;
+    let addresses = addresses.map_err(|error| anyhow::anyhow!("cannot resolve {host}: {error}"))?;
+    let added = client.member_add(addresses).await?;
+    output.answer(&added, |added| {
+        format!(
+            "{} has joined: node {}, reached at {}",
+            added.name, added.node, added.address
+        )
+    })?;
+    Ok(())
 }
 
 /// Returns the name of a member, or its id.
@@ -184,7 +214,8 @@ mod tests {
         let mut members = [
             member(1, "n1", true, &["zone=a", "rack=7"]),
             member(2, "n2", false, &[]),
-        ];
+        ]
+        .map(ListedMember::from);
 
         let shown = show_members(&members, UnixMillis(66_000));
 
@@ -194,10 +225,10 @@ mod tests {
         n2 *  0000000000000002  127.0.0.1:9338  alive  1 min 5 s  -        -       voter                  0.1.0
         ");
 
-        members[0].state = MemberState::Down;
-        members[0].last = Some(down_transition(Name::new("n2").ok()));
+        members[0].member.state = MemberState::Down;
+        members[0].member.last = Some(down_transition(Name::new("n2").ok()));
         assert!(show_members(&members, UnixMillis(0)).contains(" down by n2 "));
-        members[0].last = Some(down_transition(None));
+        members[0].member.last = Some(down_transition(None));
         assert!(show_members(&members, UnixMillis(0)).contains(" down by 0000000000000002 "));
     }
 

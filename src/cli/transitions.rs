@@ -72,6 +72,7 @@ fn show_event(event: &MemberEvent, mut listed: Vec<Member>) -> String {
     listed.sort_by(|a, b| (&a.name, a.node).cmp(&(&b.name, b.node)));
     match event {
         MemberEvent::Synced { .. } if !listed.is_empty() => {
+            let listed: Vec<_> = listed.into_iter().map(Into::into).collect();
             let table = show_members(&listed, clock::wall());
             table.trim_end().to_owned()
         }

@@ -47,6 +47,7 @@ pub(super) async fn node(
             })
             .await
         }
+        NodeCommand::Add { host } => members::add(client, output, &host).await,
         NodeCommand::Label { changes } => members::label(client, output, changes).await,
         NodeCommand::Rm { nodes, keep_token } => {
             for_each(output, nodes, async |node| {

@@ -109,6 +109,9 @@ pub use stream_handlers::{RaftStreams, is_removal_error};
 pub use trust::TrustServices;
 pub use trust::authority::Authority;
 pub use trust::certificate::{Certificate, Lifetimes};
+#[doc(hidden)]
+pub use trust::invitations::AddMemberError;
+pub use trust::invitations::AddedMember;
 pub use trust::keys::{KeyRotationReport, Keys};
 pub use trust::node_removal::RemovedMember;
 pub use view::{

@@ -55,6 +55,7 @@ impl Controller {
             self.attachments.clone().follow_networks().boxed(),
             self.members.clone().announce_leadership().boxed(),
             self.members.clone().report_members().boxed(),
+            self.members.clone().publish_paths().boxed(),
             self.publisher.clone().retry_removals().boxed(),
             self.trust.keys.clone().follow_keys().boxed(),
             self.trust.authorities.clone().lead_ca_rotation().boxed(),

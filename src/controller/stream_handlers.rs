@@ -1,6 +1,6 @@
 //! Server side of the node-to-node streams: dispatches each request to its service. Also the Raft client transport.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -45,7 +45,7 @@ impl Handler for Controller {
                 return Err(CallRejection(format!("{service} is for members")));
             };
             self.reachability.record_caller(caller);
-            self.answer_member(node, caller.addr.ip(), service, request)
+            self.answer_member(node, caller.addr, service, request)
                 .await
         })
     }
@@ -135,7 +135,7 @@ impl Controller {
     async fn answer_member(
         &self,
         from: NodeId,
-        source: IpAddr,
+        source: SocketAddr,
         service: Service,
         request: Bytes,
     ) -> Result<Bytes, CallRejection> {
@@ -150,8 +150,15 @@ impl Controller {
             Service::Propose => Ok(self.parts.raft.handle_propose(from, request).await),
             Service::Keys => self.answer_keys(from, &request).await,
             Service::Reachability => {
+                let handle = &self.parts.handle;
+                let of_paths = handle.answer_path_call(from, source, request.clone()).await;
+                if let Some(reply) =
+                    of_paths.map_err(|stopped| CallRejection(stopped.to_string()))?
+                {
+                    return Ok(reply.into());
+                }
                 self.reachability
-                    .answer_reachability(from, source, &request)
+                    .answer_reachability(from, source.ip(), &request)
                     .await
             }
             Service::Join => Err(CallRejection(
@@ -205,7 +212,11 @@ impl RaftTransport for RaftStreams {
                 if is_removal_error(&error) {
                     self.removed.cancel();
                 }
-                failure(to, &error)
+                let failure = failure(to, &error);
+                if matches!(failure, TransportError::Unreachable { .. }) {
+                    self.handle.report_unreachable(to);
+                }
+                failure
             })
         })
     }

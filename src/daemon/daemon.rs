@@ -56,11 +56,13 @@ use super::{
     known_members, last_error,
     listeners::{Listeners, PluginListener},
     member::LocalMember,
-    node_names, recovery, stale,
+    node_names,
+    paths::{self, PathKeeper, first_contact},
+    recovery, stale,
     threads::{CallDispatcher, ProtocolThread, run_on},
     token_file,
 };
-use crate::config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected};
+use crate::config::{Config, ContainerDns, HostDefaults, Profile, RelayMode, is_docker_expected};
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -140,6 +142,7 @@ impl Daemon {
         config: &Config,
         publish_ports: PortRanges,
         gossip: &netdb::GossipSettings,
+        relay: RelayMode,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
@@ -162,9 +165,13 @@ impl Daemon {
         let has_others = others
             .clone()
             .any(|other| other.state != MemberStatus::Left);
-        let others: Vec<_> = others
-            .map(|other| (other.identity.node, other.identity.addr))
-            .collect();
+        let earlier = paths::earlier_plan(config, &remembered);
+        dialer.set_routes(&earlier);
+        let others = others.map(|other| {
+            let known = earlier.known_addresses.get(&other.identity.node);
+            (other.identity.node, *known.unwrap_or(&other.identity.addr))
+        });
+        let others: Vec<_> = others.collect();
         progress.begin("asking the other members whether its id is in use");
         let checked = tokio::select! {
             biased;
@@ -225,6 +232,8 @@ impl Daemon {
         progress.begin("preparing the data plane");
         let overlay =
             Arc::new(drivers::overlay(config, &store, member.identity.node, &advertised).await?);
+        let paths = PathKeeper::start(config, relay, &advertised, earlier, &handle, &overlay);
+        let paths = paths.await.map_err(anyhow::Error::from)?;
         let own = config.plugin_dir.as_deref();
         let plugins = drivers::plugins(&HostDefaults::here(), own, config.docker.as_ref());
         let controller = Controller::new(Dependencies {
@@ -301,7 +310,7 @@ impl Daemon {
             streams_thread,
             _gossip_thread: gossip_thread,
         };
-        daemon.serve_streams(tcp, tls.clone());
+        daemon.serve_streams(tcp, tls.clone(), paths);
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
         daemon.search_members(config, dialer, unchecked, refusals);
@@ -309,15 +318,27 @@ impl Daemon {
         Ok(daemon)
     }
 
-    fn serve_streams(&mut self, listener: TcpListener, tls: Tls) {
+    fn serve_streams(&mut self, listener: TcpListener, tls: Tls, paths: Option<PathKeeper>) {
         let handler = Arc::new(CallDispatcher {
             handler: Arc::new(self.controller.clone()),
             main: tokio::runtime::Handle::current(),
         });
-        let streams = streams::serve(listener, tls, handler, self.stop_loop.clone());
-        let streams = streams.map(|()| "the stream server").boxed();
-        self.services
-            .spawn_on(streams, self.streams_thread.handle());
+        let stop = self.stop_loop.clone();
+        let serve = move |listener| streams::serve(listener, tls, handler, stop);
+        let streams = serve.clone()(listener)
+            .map(|()| "the stream server")
+            .boxed();
+        let thread = self.streams_thread.handle().clone();
+        self.services.spawn_on(streams, &thread);
+        if let Some(paths) = paths {
+            let tasks = self.tasks.clone();
+            let in_tunnels = move |listener: std::net::TcpListener| {
+                let _entered = thread.enter();
+                tasks.spawn(serve(TcpListener::from_std(listener)?));
+                Ok(())
+            };
+            self.spawn(paths.run(self.controller.reachability.clone(), in_tunnels));
+        }
     }
 
     fn open(&mut self, listeners: Listeners, tls: Tls, clients: dns::DnsClients, config: &Config) {
@@ -504,6 +525,18 @@ impl Daemon {
             sleep(ASK_EVERY).await;
         }
         Ok(())
+    }
+
+    /// Waits for the paths of a node that has just joined. If it cannot have any, it leaves the cluster, and the reason is returned.
+    pub(crate) async fn until_connected(&self) -> Result<Option<Failure>, DaemonError> {
+        let has_wireguard = self.overlay.encryption().is_some();
+        let refused = first_contact::until_connected(&self.handle, &self.controller, has_wireguard);
+        let refused = refused.await.map_err(anyhow::Error::from)?;
+        if refused.is_some() {
+            let left = self.controller.leave(true).await;
+            left.map_err(anyhow::Error::from)?;
+        }
+        Ok(refused)
     }
 
     /// Keeps the current join token in a file.

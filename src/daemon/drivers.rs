@@ -19,6 +19,7 @@ use weft_controller::{
 use weft_core::{
     model::{Name, NetworkId, NodeId, Vtep},
     overlay::{Underlay, WireguardKeys},
+    paths::PATHS_CAPABILITY,
     policy::POLICY_CAPABILITY,
 };
 use weft_dataplane::{Dataplane, Kernel, Memory};
@@ -170,6 +171,7 @@ pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
                 BENCH_CAPABILITY,
                 LEADERLESS_BENCH_CAPABILITY,
                 PLUGIN_UPDATE_CAPABILITY,
+                PATHS_CAPABILITY,
                 POLICY_CAPABILITY,
             ]
             .map(name),

@@ -149,6 +149,10 @@ impl MemberSearch {
         let nodes = members.iter().map(|member| member.node).collect();
         let claimed = self.handle.claimed_addresses(nodes).await?;
         addresses.extend(claimed.into_iter().take(CONCURRENT_REQUESTS_MAX));
+        let plan = self.handle.path_plan().borrow().clone();
+        let routes = plan.tunnels.values().filter_map(|tunnel| tunnel.streams);
+        let routes = routes.chain(plan.known_addresses.values().copied());
+        addresses.extend(routes.take(CONCURRENT_REQUESTS_MAX));
         addresses.retain(|address| !self.advertised.reaches_this_daemon(*address));
         let found = addresses.into_iter().map(async |addr| {
             Some((
@@ -197,11 +201,19 @@ impl MemberSearch {
             .reachability
             .check_reachability(there, addr)
             .await;
-        if let Err(error) = checked {
+        if let Err(error) = &checked {
             tracing::debug!(%addr, %error, "the member cannot check the address of this node");
         }
-        let reply = ask(&self.dialer, there, addr).await.ok()?;
-        Some((addr, decode_member_list(&reply).ok()?))
+        let reply =
+            (self.dialer).call_directly(there, addr, Service::Sync, MEMBERS_REQUEST, ANSWER_WITHIN);
+        let members = decode_member_list(&reply.await.ok()?).ok()?;
+        let is_behind_nat =
+            checked.is_ok_and(|checked| !checked.at_advertised && !checked.at_source);
+        let mut advertised = members.iter().map(|member| member.identity);
+        if is_behind_nat || advertised.any(|member| member.node == there && member.addr != addr) {
+            self.handle.add_member_address(there, addr).await.ok()?;
+        }
+        Some((addr, members))
     }
 }
 

@@ -23,6 +23,7 @@ mod listeners;
 mod member;
 #[doc(hidden)]
 pub mod node_names;
+mod paths;
 #[doc(hidden)]
 pub mod recovery;
 mod stale;
@@ -42,6 +43,7 @@ pub use self::{
     address::default_source,
     daemon::{Daemon, ExitReason},
     drivers::{namespaces, remove_stale_names},
+    member::lookup_seed,
     threads::may_block,
 };
 use weft_core::{
@@ -57,7 +59,7 @@ use self::{
     listeners::Listeners,
     member::LocalMember,
 };
-use crate::config::Config;
+use crate::config::{Config, RelayMode};
 
 /// What `weft up` prints once the node is up.
 #[derive(Debug, Serialize)]
@@ -81,10 +83,19 @@ pub async fn start(
     config: &Config,
     publish_ports: PortRanges,
     gossip: &GossipSettings,
+    relay: RelayMode,
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
-    let started = start_parts(config, publish_ports, gossip, may_found, is_requested).await;
+    let started = start_parts(
+        config,
+        publish_ports,
+        gossip,
+        relay,
+        may_found,
+        is_requested,
+    )
+    .await;
     match &started {
         Ok(_) => last_error::clear(&config.data_dir),
         Err(error) => last_error::record(&config.data_dir, error),
@@ -96,6 +107,7 @@ async fn start_parts(
     config: &Config,
     publish_ports: PortRanges,
     gossip: &GossipSettings,
+    relay: RelayMode,
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
@@ -109,14 +121,14 @@ async fn start_parts(
     set_test_fault_point(&store);
     #[cfg(any(debug_assertions, feature = "mutations"))]
     defects::damage(&store)?;
-    if !is_requested && (may_found || !config.join.is_empty()) {
+    if !is_requested && (may_found || member::may_join(config)) {
         member::refuse_return(config, &store)?;
     }
     let is_new = store.identity()?.is_none();
     // An occupied port or socket must be detected before any data is written.
     let listeners = Listeners::open(config, control?).await?;
     let sockets = Sockets::bind(config.listen)?;
-    let member = LocalMember::find(config, &store, sockets.addr, may_found, &progress).await?;
+    let member = LocalMember::find(config, &store, &sockets, may_found, &progress).await?;
     let daemon = Daemon::start(
         member,
         is_new,
@@ -126,10 +138,18 @@ async fn start_parts(
         config,
         publish_ports,
         gossip,
+        relay,
         &progress,
     )
     .await?;
     daemon.until_ready().await?;
+    if is_new
+        && !may_found
+        && let Some(failure) = daemon.until_connected().await?
+    {
+        daemon.stop(ExitReason::Left).await?;
+        return Err(failure.into());
+    }
     Ok((daemon, is_new))
 }
 

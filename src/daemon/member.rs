@@ -12,16 +12,22 @@ use std::{
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weft_api::http::types::{Code, Failure};
+use weft_api::http::{
+    paths::refusal_code,
+    types::{Code, Failure},
+};
 use weft_core::{
+    membership::MemberUpdate,
     model::NodeId,
     wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
 };
 use weft_lookup::lookup;
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{
-    RetryLog, clock,
-    join::{self, Admission, JoinError, JoinRefusal, JoiningNode},
+    RetryLog, Sockets, clock,
+    host_address::is_own,
+    join::{self, Admission, JoinError, JoiningNode},
+    streams::Tls,
     trust::{self, Credentials, JoinToken, NodeKey, PrivateKey},
 };
 use zeroize::Zeroizing;
@@ -31,6 +37,7 @@ use crate::{
     config::{Config, Seed, read_text},
     control::StartProgress,
     founding,
+    paths::addresses,
 };
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
@@ -54,7 +61,7 @@ impl LocalMember {
     pub(super) async fn find(
         config: &Config,
         store: &Store,
-        listening: SocketAddr,
+        sockets: &Sockets,
         may_found: bool,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
@@ -68,7 +75,8 @@ impl LocalMember {
                 match token_to_join_again(config, &node)? {
                     Some(token) => {
                         progress.begin(joining(config));
-                        node.join_again(config, store, (listening, token)).await?
+                        node.join_again(config, store, (sockets.addr, token))
+                            .await?
                     }
                     None => node.identity,
                 }
@@ -81,8 +89,8 @@ impl LocalMember {
                 founding::write_token_or_clear(store, config.token_file.as_deref(), &token)?;
                 identity
             }
-            None if config.join.is_empty() => return Err(no_cluster_error(config)),
-            None => join_through(config, store, listening, progress).await?,
+            None if may_join(config) => join_through(config, store, sockets, progress).await?,
+            None => return Err(no_cluster_error(config)),
         };
         let credentials = credentials(&identity)?;
         Ok(Self {
@@ -90,6 +98,11 @@ impl LocalMember {
             credentials,
         })
     }
+}
+
+/// Returns whether the settings make a node without a cluster join one, or wait for an invitation.
+pub(super) fn may_join(config: &Config) -> bool {
+    !config.join.is_empty() || config.token.is_some() || config.token_file.is_some()
 }
 
 /// Returns an error if this node has left its cluster, and the settings would make it join or initialise one now. Otherwise a
@@ -269,11 +282,11 @@ fn joining(config: &Config) -> String {
     format!("joining through {}", seeds.join(", "))
 }
 
-/// Joins through the seeds, and retries until that succeeds or is rejected.
+/// Joins through the seeds, or without any through the first member that invites this node.
 async fn join_through(
     config: &Config,
     store: &Store,
-    listening: SocketAddr,
+    sockets: &Sockets,
     progress: &StartProgress,
 ) -> Result<NodeIdentity, DaemonError> {
     let token = token(config, progress).await?;
@@ -281,17 +294,49 @@ async fn join_through(
     let newcomer = JoiningNode {
         node,
         name: config.name.clone(),
-        listen: advertised(config, listening),
+        listen: advertised(config, sockets.addr),
         member_of: None,
         replaces: config.replace,
         key,
     };
-    let (log, mut rng) = (progress.begin(joining(config)), clock::entropy());
-    let admission = loop {
+    let admission = if config.join.is_empty() {
+        let port = sockets.addr.port();
+        let log = progress.begin("waiting for `weft node add` on a member".to_owned());
+        tracing::info!(
+            port,
+            "no --join: waiting until a member runs `weft node add` with the address of this host"
+        );
+        let joined = join::until_invited(&sockets.tcp, &newcomer, &token, &log).await;
+        joined.map_err(|error| refused(&error))?
+    } else {
+        let admission = join_seeds(config, &newcomer, &token, progress).await?;
+        store_seed(config, &admission).await?;
+        admission
+    };
+    let through = admission.seed;
+    // An interrupted leave may have left decisions of another cluster.
+    store.clear()?;
+    let identity = joined_as(store, newcomer, admission)?;
+    // The file is only needed to repeat an interrupted join.
+    let _ = fs::remove_file(id_file(&config.data_dir));
+    tracing::info!(cluster = %identity.cluster, %through, "joined");
+    Ok(identity)
+}
+
+/// Retries until the join succeeds or is rejected.
+async fn join_seeds(
+    config: &Config,
+    newcomer: &JoiningNode,
+    token: &JoinToken,
+    progress: &StartProgress,
+) -> Result<Admission, DaemonError> {
+    let log = progress.begin(joining(config));
+    let mut rng = clock::entropy();
+    loop {
         let seeds = resolve(&config.join, &log).await;
-        let joined = join::join_logged(&seeds, (&newcomer, &token), LOG_EVERY, &mut rng, &log);
+        let joined = join::join_logged(&seeds, (newcomer, token), LOG_EVERY, &mut rng, &log);
         match joined.await {
-            Ok(admission) => break admission,
+            Ok(admission) => return Ok(admission),
             Err(JoinError::GaveUp { .. } | JoinError::NoSeeds) if seeds.is_empty() => {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
@@ -302,15 +347,22 @@ async fn join_through(
             }
             Err(error) => return Err(refused(&error)),
         }
-    };
-    let through = admission.seed;
-    // An interrupted leave may have left decisions of another cluster.
-    store.clear()?;
-    let identity = joined_as(store, newcomer, admission)?;
-    // The file is only needed to repeat an interrupted join.
-    let _ = fs::remove_file(id_file(&config.data_dir));
-    tracing::info!(cluster = %identity.cluster, %through, "joined");
-    Ok(identity)
+    }
+}
+
+/// Stores the address of a seed that advertises another one, which this host may not reach.
+async fn store_seed(config: &Config, admission: &Admission) -> Result<(), DaemonError> {
+    let seed = admission.seed;
+    let members: Vec<MemberUpdate> = codec::decode(&admission.members).unwrap_or_default();
+    if is_own(seed.ip()) || members.iter().any(|member| member.identity.addr == seed) {
+        return Ok(());
+    }
+    let tls = Tls::new(&admission.credentials).map_err(anyhow::Error::from)?;
+    // Otherwise the search for members asks the seed again.
+    if let Ok(node) = tls.node_at(seed, RESOLVED_WITHIN).await {
+        addresses::write(&config.data_dir, &[(node, seed)].into())?;
+    }
+    Ok(())
 }
 
 /// Stores the result of a join. The identity is written last, because it makes this node a member.
@@ -337,16 +389,9 @@ fn joined_as(
 
 fn refused(error: &JoinError) -> DaemonError {
     let code = match error {
-        JoinError::Refused(JoinRefusal::WrongToken) | JoinError::ForeignSeed { .. } => {
-            Code::WrongToken
-        }
-        JoinError::Refused(
-            JoinRefusal::NameTaken { .. } | JoinRefusal::NotDown { .. } | JoinRefusal::IdTaken,
-        ) => Code::NameTaken,
-        JoinError::Refused(JoinRefusal::NoLeader) => Code::NoLeader,
-        JoinError::Refused(JoinRefusal::Busy) => Code::Busy,
-        JoinError::Refused(JoinRefusal::Version { .. } | JoinRefusal::Malformed { .. })
-        | JoinError::NoSeeds
+        JoinError::Refused(refusal) => refusal_code(refusal),
+        JoinError::ForeignSeed { .. } => Code::WrongToken,
+        JoinError::NoSeeds
         | JoinError::BadAdmission { .. }
         | JoinError::CannotReplace { .. }
         | JoinError::Trust(_)
@@ -358,10 +403,7 @@ fn refused(error: &JoinError) -> DaemonError {
 /// Returns the addresses of the seeds. Names that cannot be resolved in time are logged and skipped. `log` suppresses repeated
 /// warnings across retries.
 pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
-    let looked_up = seeds.iter().map(|seed| async move {
-        let addresses = timeout(RESOLVED_WITHIN, lookup(&seed.host, seed.port)).await;
-        addresses.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
-    });
+    let looked_up = seeds.iter().map(lookup_seed);
     let mut found = Vec::new();
     for (seed, addresses) in seeds.iter().zip(join_all(looked_up).await) {
         match addresses {
@@ -376,6 +418,12 @@ pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
     found.retain(|address| seen.insert(*address));
     found
+}
+
+/// Returns the addresses of a host.
+pub async fn lookup_seed(seed: &Seed) -> io::Result<Vec<SocketAddr>> {
+    let addresses = timeout(RESOLVED_WITHIN, lookup(&seed.host, seed.port)).await;
+    addresses.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
 }
 
 fn id_file(data_dir: &Path) -> PathBuf {

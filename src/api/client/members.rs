@@ -1,6 +1,9 @@
 //! Requests about members, and about the labels of this node.
 
+use std::{net::SocketAddr, time::Duration};
+
 use hyper::Method;
+use weft_controller::AddedMember;
 use weft_core::model::{LabelChange, Labels};
 
 use super::{
@@ -9,14 +12,35 @@ use super::{
 };
 use crate::http::{
     members::{ChangeLabels, MemberDetail, MembershipSettings},
+    paths::{AddMember, ListedMember, NatStatus},
     transitions::MemberEvent,
     types::Member,
 };
+
+/// Time limit for the connections to a waiting host, its join, and its first answer.
+const ADDED_WITHIN: Duration = Duration::from_secs(90);
 
 impl Client {
     /// Requests the list of members.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         self.get("/v1/members").await
+    }
+
+    /// The same with the path to each one.
+    pub async fn members_with_paths(&self) -> Result<Vec<ListedMember>, ClientError> {
+        self.get("/v1/members").await
+    }
+
+    /// Requests the public address of the node; `None` unless it is behind NAT.
+    pub async fn nat(&self) -> Result<Option<NatStatus>, ClientError> {
+        self.get("/v1/nat").await
+    }
+
+    /// Admits the host on which `weft up --token` waits at one of these addresses, and waits until it is a working member.
+    pub async fn member_add(&self, addresses: Vec<SocketAddr>) -> Result<AddedMember, ClientError> {
+        self.with_longer_deadline(ADDED_WITHIN)
+            .send(Method::POST, "/v1/members", Some(&AddMember { addresses }))
+            .await
     }
 
     /// Requests a member, by name or id, with its history.

@@ -206,7 +206,6 @@ pub struct ChangeLabels {
 
 pub(super) fn routes() -> Routes {
     Routes::default()
-        .get("/members", members, "List members")
         .get("/members/{member}", inspect, "Inspect member")
         .get(
             "/membership",
@@ -215,11 +214,6 @@ pub(super) fn routes() -> Routes {
         )
         .get("/labels", labels, "Get labels")
         .patch("/labels", change_labels, "Change labels")
-}
-
-async fn members(State(controller): State<Controller>) -> Result<Json<Vec<Member>>, Failure> {
-    let views = controller.members.list().await?.into_iter();
-    Ok(Json(views.map(member).collect()))
 }
 
 async fn inspect(

@@ -23,6 +23,7 @@ pub mod members;
 mod metric_help;
 mod metrics;
 mod openapi;
+pub mod paths;
 pub mod policy;
 pub mod pools;
 mod progress;

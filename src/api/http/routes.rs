@@ -119,6 +119,7 @@ pub(super) fn table() -> Routes {
         .merge(cluster::routes())
         .merge(super::authority::routes())
         .merge(super::members::routes())
+        .merge(super::paths::routes())
         .merge(super::dataplane::routes())
         .merge(super::pools::routes())
         .merge(super::bench::routes())

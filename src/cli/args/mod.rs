@@ -60,7 +60,7 @@ use weft_core::{
 use weft_daemon::config::{
     AdvertiseSetting, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen,
     DnsTtl, DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat, Profile,
-    Resolver, SecretSetting, Seed, Settings, WireVersion, WireguardMode,
+    RelayMode, Resolver, SecretSetting, Seed, Settings, WireVersion, WireguardMode,
 };
 
 const STYLES: Styles = Styles::styled()
@@ -479,7 +479,7 @@ pub(super) struct UpArgs {
     /// stops the node
     #[arg(long, conflicts_with = "init")]
     pub(super) leave_on_terminate: bool,
-    /// Join token, as `weft token` shows it on a member
+    /// Join token, as `weft token` shows it on a member. Without --join, the node waits for `weft node add` on a member
     #[arg(long, env = "WEFT_TOKEN", hide_env_values = true, value_parser = secret, conflicts_with = "token_file")]
     pub(super) token: Option<SecretSetting>,
     #[command(flatten)]
@@ -578,6 +578,9 @@ pub(super) struct UpArgs {
     /// The only ports that this node publishes for services, as in 80,443,8000-8999/tcp; or all, or none [default: all]
     #[arg(long, env = "WEFT_PUBLISH_PORTS", hide_env_values = true, value_name = "PORTS", value_parser = trimmed::<PortRanges>)]
     pub(super) publish_ports: Option<PortRanges>,
+    /// Whether this node forwards the encrypted packets of members that cannot connect to each other: auto or never [default: auto]
+    #[arg(long, env = "WEFT_RELAY", hide_env_values = true, value_name = "WHEN", value_parser = trimmed::<RelayMode>)]
+    pub(super) relay: Option<RelayMode>,
     /// Lifetime of node certificates issued while this node is leader, 5s to 3650d; nodes renew them after two thirds of it
     /// [default: 21d]
     #[arg(
@@ -702,6 +705,7 @@ impl UpArgs {
     pub(super) fn settings(mut self, global: &GlobalArgs) -> Settings {
         Settings {
             publish_ports: self.publish_ports.take(),
+            relay: self.relay,
             gossip: self.gossip.drain(..).collect(),
             layer: self.layer(global),
         }

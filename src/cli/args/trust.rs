@@ -47,6 +47,17 @@ Examples:
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },
+    /// Let a public host join a cluster that it cannot reach, because the members are behind NAT
+    #[command(after_help = "\
+The host must wait in `weft up --token TOKEN`, without --join. This node opens the connection over which it joins.
+
+Examples:
+  weft node add vps.example")]
+    Add {
+        /// Name or address of the host [default port: 9338]
+        #[arg(value_name = "HOST[:PORT]")]
+        host: weft_daemon::config::Seed,
+    },
     /// Show, set and remove labels of this node
     #[command(after_help = "\
 `weft members` shows the labels of all nodes. The leader spreads the voters over the nodes' `zone` labels. A label that is set \

@@ -36,8 +36,8 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let (file, host) = (args.place.config.clone(), HostDefaults::here());
     let may_found = args.init;
     let leaves = args.leave_on_terminate;
-    let is_requested =
-        leaves || ((may_found || !args.join.is_empty()) && Supervisor::find().is_none());
+    let joins = !args.join.is_empty() || args.token.is_some() || args.place.token_file.is_some();
+    let is_requested = leaves || ((may_found || joins) && Supervisor::find().is_none());
     let settings = args.settings(global).with_file(file.as_deref(), &host)?;
     let config = Config::resolve(settings.layer, &host)?;
     let publish_ports = settings.publish_ports.unwrap_or_default();
@@ -64,6 +64,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
         &config,
         publish_ports,
         &settings.gossip,
+        settings.relay.unwrap_or_default(),
         may_found,
         is_requested,
     ));

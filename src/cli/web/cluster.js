@@ -2,7 +2,7 @@
 
 /**
  * @typedef {{node: string, name: ?string, address: string, state: string, since_ms: number, version: ?string, leader: boolean,
- *     voter: boolean, labels: Object<string, string>, away?: {endpoints: number}}} Member
+ *     voter: boolean, labels: Object<string, string>, away?: {endpoints: number}, path?: string, relay?: string}} Member
  * @typedef {{id: number, name: string, driver: string, options: Object<string, string>, subnets: {prefix: string}[]}} Network
  * @typedef {{id: string, name: string, network: number, node: string, address: ?string, second_address?: string, mac: string}} Endpoint
  * @typedef {{name: string, network: string, addresses: string[], ports: string[], publish: string[], sticky: boolean,
@@ -110,7 +110,9 @@ export class Cluster {
         this.loadReport();
         this.loadSpreads();
         if (this.denials || this.failures.has("denied flows")) this.loadDenials();
-        if (this.failures.has("nodes")) this.loadMembers();
+        // A path changes without an event.
+        const hasTunnels = [...this.members.values()].some((member) => member.path && member.path !== "direct");
+        if (hasTunnels || this.failures.has("nodes")) this.loadMembers();
         if (this.failures.has("networks")) this.loadNetworks();
     }
 
@@ -176,6 +178,12 @@ export class Cluster {
     /** @param {string} id */
     nodeName(id) {
         return (this.members.get(id) || { name: null }).name || id;
+    }
+
+    /** Returns the path from the node of this page to another one. @param {string} id */
+    pathTo(id) {
+        const member = this.members.get(id);
+        return member && member.relay ? `via ${member.relay}` : (member && member.path) || "";
     }
 
     /** @param {number} id */

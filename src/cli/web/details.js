@@ -22,6 +22,7 @@ export function node(cluster, [id]) {
             ["State", member.away && member.away.endpoints > 0 ? "daemon away" : member.state],
             ["Checks", state],
             ["Address", member.address],
+            ["Path", cluster.pathTo(id) || "this node"],
             ["Role", member.leader ? "leader" : member.voter ? "voter" : "member"],
             ["Version", member.version || "unknown"],
             ["Id", id],

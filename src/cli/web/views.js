@@ -49,11 +49,12 @@ export function nodes(cluster) {
     cluster.endpoints.forEach((it) => counts.set(it.node, (counts.get(it.node) || 0) + 1));
     const members = present(cluster);
     members.sort((one, other) => Number(one.state === "alive") - Number(other.state === "alive") || byName(one.name || "", other.name || ""));
-    const listed = table(["Node", "State", "Since", "Address", "Role", "Version", "Endpoints", "Labels"], members, (it) => [
+    const listed = table(["Node", "State", "Since", "Address", "Path", "Role", "Version", "Endpoints", "Labels"], members, (it) => [
         link(it.name || it.node, "node", it.node),
         marked(it.state === "alive" ? "good" : it.state === "suspect" ? "warn" : "bad", it.away && it.away.endpoints > 0 ? "daemon away" : it.state),
         new Date(it.since_ms).toLocaleString(),
         it.address,
+        cluster.pathTo(it.node),
         it.leader ? "leader" : it.voter ? "voter" : "",
         it.version || "",
         String(counts.get(it.node) || 0),

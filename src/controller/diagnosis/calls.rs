@@ -248,7 +248,7 @@ impl Controller {
                     encode(Box::pin(self.observe(&observation)).await)
                 }
                 DiagnosisQuery::TracePort(port) => encode(Box::pin(self.trace_port(port)).await),
-                DiagnosisQuery::PathEnd(query) => encode(self.inspect_end(&query).await),
+                DiagnosisQuery::PathEnd(query) => encode(self.answer_end(&query).await),
                 DiagnosisQuery::Replica => encode(self.summarise_replica().await),
                 DiagnosisQuery::Entries(table) => encode(self.hash_entries(table).await),
                 DiagnosisQuery::Arrivals => encode(Ok(self.own_arrivals().await)),

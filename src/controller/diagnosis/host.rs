@@ -22,6 +22,7 @@ use weft_core::{
     membership::MemberStatus,
     model::{Family, NodeId, Port, PortProtocol},
     overlay::{TunnelSettings, is_encrypted, wireguard_address},
+    paths::PairRoute,
     tables::WIREGUARD,
 };
 use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
@@ -49,8 +50,12 @@ pub struct HostSetup {
     pub address: Option<IpAddr>,
     /// The port of gossip and streams.
     pub port: u16,
-    /// The addresses of other nodes.
+    /// The addresses of the other nodes that need no tunnel.
     pub peers: Vec<IpAddr>,
+    /// Whether gossip and streams also use WireGuard.
+    pub has_tunnels: bool,
+    /// The port of WireGuard, if nodes behind NAT connect to this one from any address.
+    pub dialed_port: Option<u16>,
     /// The UDP ports of VXLAN and WireGuard on the underlay, and those of VXLAN inside WireGuard.
     pub tunnel_ports: BTreeSet<u16>,
     pub encrypted_ports: BTreeSet<u16>,
@@ -77,7 +82,17 @@ impl Controller {
         let own = handle.own_state().await?.identity;
         let others = handle.members().await?.into_iter();
         let others = others.filter(|member| !member.ours && member.state != MemberStatus::Left);
+        let plan = handle.path_plan().borrow().clone();
+        let tunnels = || plan.tunnels.values().filter(|tunnel| tunnel.has_nat);
+        let others =
+            others.filter(|member| tunnels().all(|tunnel| tunnel.card.node != member.node));
+        let wireguard = handle.record(WIREGUARD, own.node).await?;
+        let is_dialed = tunnels().any(|tunnel| tunnel.route == PairRoute::Listen);
         let mut setup = HostSetup {
+            has_tunnels: tunnels().next().is_some(),
+            dialed_port: wireguard
+                .filter(|_| is_dialed)
+                .map(|record| record.endpoint.port()),
             address: Some(own.addr.ip()),
             port: (self.diagnosis.listeners.get())
                 .map_or(own.addr.port(), |listeners| listeners.port),
@@ -94,7 +109,6 @@ impl Controller {
             };
             ports.insert(TunnelSettings::port_of(&network));
         }
-        let wireguard = handle.record(WIREGUARD, own.node).await?;
         let wireguard = wireguard.filter(|_| !setup.encrypted_ports.is_empty());
         let wireguard_port = wireguard.map(|record| record.endpoint.port());
         setup.tunnel_ports.extend(wireguard_port);
@@ -241,23 +255,31 @@ impl HostSetup {
         let family = self.address.map_or(Family::V4, Family::of);
         let peers = self.peers.iter().filter(|it| Family::of(**it) == family);
         let mut sources: Vec<_> = peers.copied().map(Some).collect();
-        sources.resize(sources.len().max(1), None);
+        if sources.is_empty() && !self.has_tunnels {
+            sources.push(None);
+        }
         let ports = [&self.port]
             .into_iter()
             .chain(&self.tunnel_ports)
             .copied()
             .map(udp);
-        let on_underlay = ports.chain([tcp(self.port)]).flat_map(|port| {
-            sources.iter().map(move |source| IncomingPacket {
-                port,
-                family,
-                interface: interface.cloned(),
-                source: *source,
-                destination: self.address.filter(|_| interface.is_some()),
-            })
+        let of_peers = ports.chain([tcp(self.port)]);
+        let of_peers = of_peers.flat_map(|port| sources.iter().map(move |source| (port, *source)));
+        let dialed = self.dialed_port.into_iter();
+        let dialed = dialed.flat_map(|port| [udp(self.port), udp(port), tcp(self.port)]);
+        let on_underlay = of_peers.chain(dialed.map(|port| (port, None)));
+        let on_underlay = on_underlay.map(|(port, source)| IncomingPacket {
+            port,
+            family,
+            interface: interface.cloned(),
+            source,
+            destination: self.address.filter(|_| interface.is_some()),
         });
-        let in_wireguard = self.encrypted_ports.iter().map(|port| IncomingPacket {
-            port: udp(*port),
+        let of_cluster = [udp(self.port), tcp(self.port)].into_iter();
+        let of_networks = self.encrypted_ports.iter().copied().map(udp);
+        let in_wireguard = of_networks.chain(of_cluster.filter(|_| self.has_tunnels));
+        let in_wireguard = in_wireguard.map(|port| IncomingPacket {
+            port,
             family: Family::V6,
             interface: Some(WIREGUARD_INTERFACE.to_owned()),
             source: Some(wireguard_address(NodeId::CLUSTER).into()),

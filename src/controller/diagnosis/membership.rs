@@ -10,6 +10,7 @@ use weft_core::{
     membership::MemberStatus,
     model::{Name, NodeId},
     node::{ClockComparison, NodeStats},
+    paths::PathPlan,
 };
 use weft_transport::streams::StreamStats;
 
@@ -58,9 +59,13 @@ pub(super) fn of(
     problems
 }
 
-/// Returns the problem if members have addresses of the other family: no tunnel leads to them. A member that is down counts only on
+/// Returns the problem if members have addresses of the other family, and neither node can call the other. A member that is down counts only on
 /// a node that is alone, because it may be down for this reason.
-pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<NodeFault> {
+pub(super) fn other_family(
+    own: SocketAddr,
+    members: &[NamedMember],
+    plan: &PathPlan,
+) -> Option<NodeFault> {
     let others = || {
         members
             .iter()
@@ -70,8 +75,10 @@ pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<N
     let is_alone = !others().any(|member| member.state.is_alive());
     let counts =
         |state: MemberStatus| state.is_alive() || (is_alone && state == MemberStatus::Down);
-    let foreign =
-        others().filter(|member| member.addr.is_ipv4() != own.is_ipv4() && counts(member.state));
+    let has_path = |node| plan.tunnels.get(&node).is_some_and(|tunnel| tunnel.is_used);
+    let foreign = others().filter(|member| {
+        member.addr.is_ipv4() != own.is_ipv4() && counts(member.state) && !has_path(member.node)
+    });
     let nodes: Vec<NodeId> = foreign.map(|member| member.node).collect();
     let (ours, theirs) = if own.is_ipv4() { (4, 6) } else { (6, 4) };
     if nodes.is_empty() {

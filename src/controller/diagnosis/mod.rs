@@ -37,7 +37,7 @@ use weft_core::{
 };
 use weft_dns::SandboxDns;
 use weft_driver::{DataplaneHealth, Registry};
-use weft_transport::streams::Tls;
+use weft_transport::{Handle, streams::Tls};
 
 use self::{arrivals::ArrivalRecorder, observation::OBSERVATIONS_MAX, sandboxes::ProbeServers};
 pub use self::{
@@ -60,6 +60,7 @@ use crate::{
 
 /// The state of a node's diagnosis.
 pub(super) struct DiagnosisState {
+    handle: Handle,
     tls: Tls,
     registry: Arc<Registry>,
     sandbox_dns: SandboxDns,
@@ -73,6 +74,7 @@ pub(super) struct DiagnosisState {
 impl DiagnosisState {
     pub(super) fn new(parts: &Dependencies, sandbox_dns: &SandboxDns) -> Self {
         Self {
+            handle: parts.handle.clone(),
             tls: parts.tls.clone(),
             registry: parts.registry.clone(),
             sandbox_dns: sandbox_dns.clone(),
@@ -107,7 +109,8 @@ impl FaultSource for DiagnosisState {
             faults.push(FaultCode::Names.problem(FaultSubject::ThisNode, problem));
         }
         if self.is_dataplane_enabled() {
-            faults.extend(membership::other_family(address, members));
+            let plan = self.handle.path_plan().borrow().clone();
+            faults.extend(membership::other_family(address, members, &plan));
         }
         faults.extend(membership::away(members));
         known_faults(faults)

@@ -14,11 +14,13 @@ use weft_core::{
     },
     model::NodeId,
     overlay::TunnelResult,
+    paths::TunnelPlan,
 };
 use weft_transport::streams::StreamError;
 
 use super::{
     calls::AskedMembers,
+    host::udp,
     host_flows::{HostFlow, HostSubject},
     observation::Observation,
     probe::PROBE_WITHIN,
@@ -45,6 +47,9 @@ impl Controller {
             .await?;
         if !cause.is_exact() {
             cause.check = Check::Tunnels;
+            if tunnel.wireguard_port.is_none() && self.must_stay_closed(tunnel.port).await {
+                cause.text += "; one of the hosts is behind NAT: do not forward this port, but run `weft network encrypt` for their networks";
+            }
         }
         let port = tunnel.wireguard_port.unwrap_or(tunnel.port);
         let explains: &[Check] = if lacks_datagrams {
@@ -59,6 +64,11 @@ impl Controller {
             cause,
             explains,
         )
+    }
+
+    async fn must_stay_closed(&self, port: u16) -> bool {
+        let host = self.own_host().await;
+        host.is_ok_and(|host| host.closed_ports().contains(&udp(port)))
     }
 
     /// Observes the datagrams of gossip, which do not arrive.
@@ -86,7 +96,10 @@ impl Controller {
         members: &AskedMembers,
         peer: NodeId,
     ) -> Option<ProbeFailure> {
-        let member = members.get(&peer)?;
+        // The packets of such a pair do not use the advertised addresses. The paths report its faults.
+        let plan = self.parts.handle.path_plan().borrow().clone();
+        let has_tunnel = plan.tunnels.get(&peer).is_some_and(TunnelPlan::is_needed);
+        let member = members.get(&peer).filter(|_| !has_tunnel)?;
         let address = member.listed.as_ref()?.member.addr;
         let observed = self.observe_hosts(members, peer, HostSubject::Streams, false);
         let (cause, answer) = tokio::join!(observed, self.contact(peer, address));
@@ -138,6 +151,7 @@ impl Controller {
     }
 
     pub(super) async fn contact(&self, node: NodeId, address: SocketAddr) -> AddressAnswer {
+        let address = self.parts.dialer.route(node, address);
         let connected = timeout(PROBE_WITHIN, TcpStream::connect(address));
         match tokio::join!(connected, self.parts.tls.node_at(address, PROBE_WITHIN)) {
             (_, Ok(found)) if found == node => AddressAnswer::Member,

@@ -9,6 +9,7 @@ use weft_core::{
         TraceStage, TraceStep, TracedPath,
     },
     model::{NodeId, Port},
+    paths::PathKind,
     services::reservations::is_reservation,
     services::{
         claims::ServiceClaim,
@@ -51,7 +52,33 @@ impl PolicyTrace {
     }
 }
 
+/// The answer of a node about its end of a connection.
+#[derive(Serialize, Deserialize)]
+pub(super) struct EndAnswer {
+    #[serde(flatten)]
+    facts: EndFacts,
+    /// Its path to the other node, unless that is direct.
+    #[serde(default)]
+    path: Option<String>,
+}
+
 impl Controller {
+    pub(super) async fn answer_end(&self, query: &EndQuery) -> Result<EndAnswer, ControllerError> {
+        let facts = self.inspect_end(query).await?;
+        let path = match self.parts.handle.paths().await?.kind(query.peer_node) {
+            PathKind::Direct => None,
+            PathKind::Tunnel => Some("tunnel".to_owned()),
+            PathKind::Punched => Some("punched".to_owned()),
+            PathKind::Missing => Some("missing".to_owned()),
+            PathKind::Relayed(relay) => {
+                let name = self.context.admitted_names().await?.remove(&relay);
+                let name = name.map_or_else(|| relay.to_string(), |name| name.to_string());
+                Some(format!("relayed by {name}"))
+            }
+        };
+        Ok(EndAnswer { facts, path })
+    }
+
     /// Follows a connection. If the destination has several containers, returns the first path that fails. A source of the form
     /// `[NODE]:PORT` is a published port, and needs no destination.
     pub async fn trace(
@@ -93,12 +120,18 @@ impl Controller {
                 self.ask_end(&members, plan.source.node, &plan.outgoing),
                 self.ask_end(&members, plan.target.node, &plan.incoming)
             );
+            let route = source.as_ref().ok().and_then(|end| end.path.clone());
             let path = TracedPath {
                 plan,
-                source,
-                target,
+                source: source.map(|end| end.facts),
+                target: target.map(|end| end.facts),
             };
-            PolicyTrace::new(path.steps(), policy)
+            let mut trace = path.steps();
+            let tunnel = (trace.steps.iter_mut()).find(|step| step.step == TraceStage::Tunnel);
+            if let Some((tunnel, route)) = tunnel.zip(route) {
+                tunnel.text = format!("{}; path: {route}", tunnel.text);
+            }
+            PolicyTrace::new(trace, policy)
         });
         let traces = join_all(paths.collect::<Vec<_>>()).await.into_iter();
         Ok(Ok(traces
@@ -164,7 +197,7 @@ impl Controller {
         members: &AskedMembers,
         node: NodeId,
         query: &EndQuery,
-    ) -> Result<EndFacts, String> {
+    ) -> Result<EndAnswer, String> {
         let member = members.get(&node).ok_or("it is not a member")?;
         let query = DiagnosisQuery::PathEnd(Box::new(query.clone()));
         let answer = self.ask(member, &query).await;

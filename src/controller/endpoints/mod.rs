@@ -34,7 +34,7 @@ use super::{
     context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
     endpoints::{host_guard::HostGuard, names::with_aliases, sandboxes::remember_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
-    networks::mtu,
+    networks::{encryption::check_plain_join, mtu},
 };
 
 /// Creates endpoints, and joins them to sandboxes.
@@ -443,6 +443,9 @@ impl Endpoints {
         if !before.joined && before.record.addresses().any(|it| it.0.addr().is_ipv6()) {
             let network = self.context.network_by_id(before.record.network).await?;
             mtu::check_join(&self.context, &self.handle, &network).await?;
+        }
+        if !before.joined {
+            check_plain_join(&self.context, &self.handle, before.record.network).await?;
         }
         let joined = driver.join(&before.record).await?;
         if !joined.gateways.is_empty()

@@ -2,6 +2,7 @@
 
 mod labels;
 mod leader;
+pub(super) mod paths;
 pub(super) mod reachability;
 pub(super) mod versions;
 pub(super) mod voters;
@@ -116,6 +117,7 @@ pub struct MemberDirectory {
     capabilities: Arc<[Name]>,
     /// This node's labels after they were read from disk. Changes need this lock.
     labels: Arc<tokio::sync::Mutex<Option<Labels>>>,
+    _path_faults: Arc<paths::PathFaults>,
 }
 
 impl MemberDirectory {
@@ -128,6 +130,7 @@ impl MemberDirectory {
             configured_labels: parts.labels.clone(),
             capabilities: parts.capabilities.as_slice().into(),
             labels: Arc::default(),
+            _path_faults: (context.faults()).register(paths::PathFaults(parts.handle.clone())),
         }
     }
 

@@ -20,6 +20,7 @@ use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberUpdate,
     model::NodeId,
+    paths::TunnelPlan,
     wire::codec,
 };
 use weft_transport::{
@@ -213,7 +214,7 @@ impl PeerReachability {
         });
         let service = Service::Reachability;
         let dialer = &self.dialer;
-        let answer = dialer.call(node, addr, service, request.into(), ANSWER_WITHIN);
+        let answer = dialer.call_directly(node, addr, service, &request, ANSWER_WITHIN);
         codec::decode(&answer.await?).map_err(|malformed| StreamError::BadAnswer {
             addr,
             reason: malformed.to_string(),
@@ -284,8 +285,12 @@ impl PeerReachability {
                 true => Vec::new(),
                 false => self.handle.members().await?,
             };
+            let plan = self.handle.path_plan().borrow().clone();
             let suspicious = members.iter().filter_map(|member| {
-                let call = callers.get(&member.node)?;
+                // The paths report the faults of such a member.
+                let tunnel = plan.tunnels.get(&member.node);
+                let call = callers.get(&member.node);
+                let call = call.filter(|_| !tunnel.is_some_and(TunnelPlan::is_needed))?;
                 let is_elsewhere = call.source != member.addr.ip() && member.health.direct == 0;
                 // A member without contacts repeats its question, until it has another address.
                 let silent = call.silent.filter(|(_, at)| at.elapsed() < RECENT);

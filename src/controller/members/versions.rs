@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 use weft_core::{
     allocator::ACTIONS_VERSION,
     model::{Name, NodeId},
-    tables::{CAPABILITIES, LABELS},
+    tables::{CAPABILITIES, LABELS, PATHS},
 };
 use weft_transport::{Stopped, clock::next_tick};
 
@@ -69,12 +69,14 @@ impl MemberDirectory {
             .collect())
     }
 
-    /// Sends Raft the live members, with their zones and versions.
+    /// Sends Raft the live members, with their zones, paths and versions.
     pub(crate) async fn report_members(self) -> Result<(), Stopped> {
         let mut changed = self.handle.members_changed();
         changed.mark_changed();
         let mut labels = self.handle.watch_table(LABELS);
         let mut capabilities = self.handle.watch_table(CAPABILITIES);
+        let mut paths = self.handle.watch_table(PATHS);
+        let mut behind_nat = BTreeMap::new();
         let (mut zones, mut published) = (BTreeMap::new(), BTreeMap::new());
         let (mut alive, mut versions) = (Vec::new(), BTreeMap::new());
         let mut tick = pin!(next_tick(MEMBERS_EVERY));
@@ -88,6 +90,11 @@ impl MemberDirectory {
                 Ok(()) = leadership.changed(), if !has_log => continue,
                 event = labels.next() => {
                     event?.apply(&mut zones, |it| Some(it.labels.get(ZONE)?.to_owned()));
+                    continue;
+                }
+                event = paths.next() => {
+                    event?.apply(&mut behind_nat, |record| (!record.is_reached_by_all).then_some(()));
+                    self.raft.set_behind_nat(behind_nat.keys().copied());
                     continue;
                 }
                 event = capabilities.next() => {

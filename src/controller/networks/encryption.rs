@@ -12,11 +12,12 @@ use weft_core::{
 };
 use weft_driver::{DriverError, EncryptionView, Registry};
 use weft_store::NetworkIntent;
-use weft_transport::Stopped;
+use weft_transport::{Handle, Stopped};
 
 use crate::{
-    ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
+    Context, ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
     context::{local_store::LocalStore, propose},
+    members::paths::has_tunnels,
     status::OVERLAY,
 };
 
@@ -24,7 +25,8 @@ use crate::{
 const DEFAULT_WITHIN: Duration = Duration::from_secs(10);
 
 impl Networks {
-    /// Adds the option for encryption to a request that does not have it, if that is the default of the cluster.
+    /// Adds the option for encryption to a request that does not have it, if that is the default of the cluster, or if a pair of
+    /// members needs a tunnel.
     pub(super) async fn apply_default_encryption(
         &self,
         request: &mut CreateNetwork,
@@ -48,7 +50,7 @@ impl Networks {
         };
         let admitted = tokio::time::timeout(DEFAULT_WITHIN, admitted).await;
         admitted.map_err(|_elapsed| ControllerError::NoLeader)??;
-        if handle.record(ENCRYPTION, ()).await?.is_some() {
+        if handle.record(ENCRYPTION, ()).await?.is_some() || has_tunnels(handle).await? {
             set_encrypted(&mut request.options);
         }
         Ok(())
@@ -166,6 +168,46 @@ impl Networks {
         }
         Ok(())
     }
+}
+
+/// Refuses a new endpoint in a plain overlay network if another one is on a node that this node reaches only through a tunnel.
+pub(crate) async fn check_plain_join(
+    context: &Context,
+    handle: &Handle,
+    network: NetworkId,
+) -> Result<(), ControllerError> {
+    let plan = handle.path_plan().borrow().clone();
+    if plan.tunnels.is_empty() {
+        return Ok(());
+    }
+    let network = context.network_by_id(network).await?;
+    if network.driver.as_str() != OVERLAY || is_encrypted(&network.options) {
+        return Ok(());
+    }
+    let peers = handle.rows(OVERLAY_PEERS.of(network.id)).await?;
+    let mut owners = peers.iter().filter_map(|row| plan.tunnels.get(&row.owner));
+    let Some(tunnel) = owners.find(|tunnel| tunnel.is_needed()) else {
+        return Ok(());
+    };
+    let Some(node) = context.admitted_names().await?.remove(&tunnel.card.node) else {
+        return Ok(());
+    };
+    let obstacle = if tunnel.has_nat {
+        "NAT"
+    } else {
+        "a firewall or a missing route"
+    };
+    let name = network.name;
+    Err(ControllerError::Named {
+        text: format!(
+            "network {name} is not encrypted, and its packets cannot pass {obstacle} between this node and {node}: run `weft network encrypt {name}`"
+        ),
+        error: Box::new(ControllerError::CannotEncrypt {
+            network: name,
+            node,
+            reason: "is only reached through a tunnel",
+        }),
+    })
 }
 
 /// Stores that a network is encrypted, or restores that option: after a restart, a node may first receive an older record.

@@ -6,14 +6,18 @@
 //! Joins with the right secret are limited only by the leader's disk. Other requests are rate-limited before they are processed.
 //! Voters know the secret; other nodes compare with the secret that the leader accepted last.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::{sync::watch, time::timeout};
+use futures_util::future::select_ok;
+use tokio::{net::TcpStream, sync::watch, time::timeout};
 use weft_core::{
     allocator::{AllocatorError, NodeAdmission},
-    model::NodeId,
+    diagnosis::list,
+    model::{Name, NodeId},
+    paths::PATHS_CAPABILITY,
     policy::any_active,
+    tables::{CAPABILITIES, WIREGUARD},
     wire::codec,
 };
 use weft_raft::Raft;
@@ -27,7 +31,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     AuthorityRotation, Certificates, Context, ControllerError, Dependencies, NodeRemoval,
-    trust::join_batches::Admissions,
+    members::paths::has_tunnels, trust::join_batches::Admissions,
 };
 
 /// Time limit for the leader's answer. The joining node waits longer, so it receives an error that names the slow node.
@@ -112,12 +116,63 @@ impl JoinService {
     /// Admits a node if its token is valid and its id and name are free.
     pub async fn admit(&self, mut request: JoinRequest, caller: Caller) -> JoinReply {
         request.listen = request.address(caller.addr);
+        if caller.node.is_none() && request.listen.ip() != caller.addr.ip() {
+            self.check_nat(&request, caller).await?;
+        }
         let leader = self.raft.leader();
         match leader.ok_or(JoinRefusal::NoLeader)? {
             leader if leader == self.context.node() => self.admit_as_leader(request).await,
             _ if caller.node.is_some() => Err(JoinRefusal::NoLeader),
             leader => self.forward(leader, &request).await,
         }
+    }
+
+    /// Refuses a node that its address does not reach, while a member cannot use a tunnel to it.
+    async fn check_nat(&self, request: &JoinRequest, caller: Caller) -> Result<(), JoinRefusal> {
+        let obstacle = self.obstacle_to_tunnels().await;
+        let Some(obstacle) = obstacle.map_err(|_stopped| JoinRefusal::NoLeader)? else {
+            return Ok(());
+        };
+        // Only a caller with the token may cause a connection, or learn a name.
+        let token = self
+            .ask_token()
+            .await
+            .map_err(|_unknown| JoinRefusal::NoLeader)?;
+        if !secrets_match(&token.secret, &request.secret) {
+            return Err(JoinRefusal::WrongToken);
+        }
+        // At the source address, a host with several interfaces corrects its address itself.
+        let at_source = SocketAddr::new(caller.addr.ip(), request.listen.port());
+        let connections = [request.listen, at_source].map(|to| Box::pin(TcpStream::connect(to)));
+        match timeout(LIVENESS_TIMEOUT, select_ok(connections)).await {
+            Ok(Ok(_reached)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(JoinRefusal::behind_nat(&obstacle)),
+        }
+    }
+
+    /// Returns why a node behind NAT cannot join now, with the remedy.
+    pub(super) async fn obstacle_to_tunnels(&self) -> Result<Option<String>, ControllerError> {
+        let rows = self.handle.rows(CAPABILITIES).await?.into_iter();
+        let has_paths = |name: &Name| name.as_str() == PATHS_CAPABILITY;
+        let older = rows.filter(|row| !row.record.capabilities.iter().any(has_paths));
+        let older: Vec<NodeId> = older.map(|row| row.key).collect();
+        if !older.is_empty() {
+            let names = self.context.admitted_names().await?;
+            let name = |node| {
+                names
+                    .get(node)
+                    .map_or_else(|| node.to_string(), Name::to_string)
+            };
+            return Ok(Some(format!(
+                "the cluster has members before weft 0.4.0, which cannot use a tunnel: upgrade {}",
+                list(older.iter().map(name))
+            )));
+        }
+        let keys = self.handle.record(WIREGUARD, self.context.node()).await?;
+        Ok(keys.is_none().then(|| {
+            let name = self.context.own_name();
+            format!("the member {name} cannot use a tunnel: `weft status` there shows why it has no WireGuard")
+        }))
     }
 
     async fn admit_as_leader(&self, request: JoinRequest) -> JoinReply {
@@ -131,6 +186,9 @@ impl JoinService {
             .read(|state| any_active(state.networks().values()));
         if has_policy && !request.applies_policy() {
             return Err(JoinRefusal::needs_policy());
+        }
+        if !request.applies_policy() && has_tunnels(&self.handle).await == Ok(true) {
+            return Err(JoinRefusal::needs_paths());
         }
         let key = key_digest(&request.csr_der).map_err(|error| JoinRefusal::Malformed {
             reason: error.to_string(),

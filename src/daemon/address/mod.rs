@@ -64,6 +64,10 @@ impl Advertised {
         self.fixed_by == Some("--advertise")
     }
 
+    pub(super) fn listening(&self) -> SocketAddr {
+        self.listening
+    }
+
     /// Returns whether a connection to `address` reaches this daemon.
     pub(super) fn reaches_this_daemon(&self, address: SocketAddr) -> bool {
         let ip = self.listening.ip();

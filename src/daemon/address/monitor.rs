@@ -15,6 +15,7 @@ use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberStatus,
     model::NodeId,
+    paths::{PathPlan, TunnelPlan},
 };
 use weft_transport::{
     Handle, RetryLog, Stopped,
@@ -35,6 +36,8 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(5);
 const WATCHFUL_FOR: Duration = Duration::from_secs(15);
 /// Interval at which members are asked while no datagrams arrive.
 const ASK_EVERY: Duration = Duration::from_secs(5);
+/// The same while the datagrams arrive through tunnels.
+const ASK_WITH_TUNNELS_EVERY: Duration = Duration::from_mins(5);
 /// Time after which a member is asked again about an address at which it has not reached this node.
 const REFUSED_FOR: Duration = Duration::from_secs(30);
 /// How long an address may be missing before another one is used although no member is alive. A DHCP client or a restart of
@@ -60,6 +63,8 @@ struct ReachabilityEvidence {
     datagrams: u64,
     last_datagram: Instant,
     last_question: Option<Instant>,
+    /// Whether this node had tunnels at that time.
+    has_tunnels: bool,
     last_presence: Instant,
     /// Whether the host has had the address since the start.
     was_present: bool,
@@ -88,6 +93,7 @@ impl AddressMonitor {
             datagrams: 0,
             last_datagram: now,
             last_question: None,
+            has_tunnels: false,
             last_presence: now,
             was_present: false,
             refused: None,
@@ -196,7 +202,18 @@ impl AddressMonitor {
         if has_address {
             evidence.last_presence = Instant::now();
         }
-        let is_asked = |at: Instant| at.elapsed() < ASK_EVERY;
+        let plan = self.handle.path_plan().borrow().clone();
+        let has_tunnels = plan.tunnels.values().any(TunnelPlan::is_needed);
+        if !has_address && let Some(address) = self.address_behind_nat(&plan) {
+            return Ok(AddressFinding::Move(address));
+        }
+        let is_stable = has_tunnels && has_address && evidence.has_tunnels;
+        let every = if is_stable {
+            ASK_WITH_TUNNELS_EVERY
+        } else {
+            ASK_EVERY
+        };
+        let is_asked = |at: Instant| at.elapsed() < every;
         if evidence.last_datagram.elapsed() < self.time_limit
             || evidence.last_question.is_some_and(is_asked)
         {
@@ -206,14 +223,19 @@ impl AddressMonitor {
             Some(member) => {
                 evidence.turn += 1;
                 evidence.last_question = Some(Instant::now());
-                Ok(self.ask(member).await)
+                evidence.has_tunnels = has_tunnels;
+                self.ask(member, has_tunnels).await
             }
             None => self.check_alone(evidence).await,
         }
     }
 
     /// Asks a member that responds on streams, although no datagrams arrive.
-    async fn ask(&self, (node, addr): (NodeId, SocketAddr)) -> AddressFinding {
+    async fn ask(
+        &self,
+        (node, addr): (NodeId, SocketAddr),
+        has_tunnels: bool,
+    ) -> Result<AddressFinding, Stopped> {
         let advertised = self.advertised.address;
         let answer = match self
             .controller
@@ -226,20 +248,37 @@ impl AddressMonitor {
             Err(StreamError::NotOffered { .. }) => {
                 let source = source_towards(addr.ip()).ok();
                 let other = source.filter(|ip| *ip != advertised.ip());
-                return match other {
+                return Ok(match other {
                     Some(source) if self.is_automatic() => AddressFinding::Move(source),
                     Some(source) => self.unreachable(source),
                     None => AddressFinding::Good,
-                };
+                });
             }
-            Err(_unclear) => return AddressFinding::Unknown,
+            Err(_behind_nat) if has_tunnels => return Ok(AddressFinding::Good),
+            Err(_unclear) => return Ok(AddressFinding::Unknown),
         };
         let source = answer.source;
-        match answer.at_source {
-            _ if answer.at_advertised => AddressFinding::Good,
-            true if self.is_automatic() && is_own(source) => AddressFinding::Move(source),
-            _ => self.unreachable(source),
+        if answer.at_advertised {
+            return Ok(AddressFinding::Good);
         }
+        let has_better_address = answer.at_source && is_own(source);
+        if has_better_address && self.is_automatic() {
+            return Ok(AddressFinding::Move(source));
+        }
+        if has_tunnels && !has_better_address {
+            // The paths report their own faults.
+            return Ok(AddressFinding::Good);
+        }
+        self.handle.check_path(node).await?;
+        Ok(self.unreachable(source))
+    }
+
+    /// Returns the address from which this host opens its tunnels. Behind NAT, no member can report it.
+    fn address_behind_nat(&self, plan: &PathPlan) -> Option<IpAddr> {
+        let mut tunnels = plan.tunnels.values().filter(|tunnel| tunnel.has_nat);
+        let source = tunnels.find_map(|tunnel| source_towards(tunnel.endpoint()?.ip()).ok())?;
+        let is_same_family = source.is_ipv4() == self.advertised.address.is_ipv4();
+        (self.is_automatic() && is_same_family).then_some(source)
     }
 
     /// Called while no other member is known to be alive.
@@ -295,7 +334,12 @@ impl AddressMonitor {
             Some(option) => format!(" (set by {option})"),
             None => String::new(),
         };
-        let remedy = if source == address.ip() {
+        let remedy = if !is_own(source) {
+            format!(
+                "it is behind a router with NAT at {source}, and has no tunnel; all members need weft 0.4.0 with WireGuard for that, or else forward UDP and TCP port {} in the router, and set --advertise {source}",
+                address.port()
+            )
+        } else if source == address.ip() {
             format!("open UDP and TCP port {} on this host", address.port())
         } else {
             format!(

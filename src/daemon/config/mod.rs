@@ -39,7 +39,7 @@ pub use setting::{
 #[doc(hidden)]
 pub use settings::Settings;
 pub use text::read_text;
-pub use wireguard::{WIREGUARD_PORT, WireguardMode};
+pub use wireguard::{RelayMode, WIREGUARD_PORT, WireguardMode};
 
 use weft_core::{
     membership::{MembershipConfig, TunableError},

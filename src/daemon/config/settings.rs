@@ -15,10 +15,10 @@ use weft_core::{
     services::ports::PortRanges,
 };
 
-use super::{ConfigError, Layer, read_text, setting::RawSetting};
+use super::{ConfigError, Layer, RelayMode, read_text, setting::RawSetting};
 
 /// The keys of [`NewerSettings`] in a file.
-const NEWER_KEYS: [&str; 2] = ["publish-ports", "gossip"];
+const NEWER_KEYS: [&str; 3] = ["publish-ports", "gossip", "relay"];
 
 /// Settings from one source. `None` leaves a setting to the next source.
 #[derive(Debug, Default)]
@@ -29,6 +29,8 @@ pub struct Settings {
     pub publish_ports: Option<PortRanges>,
     /// Settings of the gossip of entries that replace those of the profile.
     pub gossip: GossipSettings,
+    /// Whether the node relays.
+    pub relay: Option<RelayMode>,
 }
 
 /// The part of a file that is not in a [`Layer`].
@@ -39,6 +41,8 @@ struct NewerSettings {
     publish_ports: Option<PortRanges>,
     #[serde(default, deserialize_with = "gossip_settings")]
     gossip: GossipSettings,
+    #[serde(default, deserialize_with = "relay_mode")]
+    relay: Option<RelayMode>,
 }
 
 impl Settings {
@@ -69,6 +73,7 @@ impl Settings {
                 layer: Layer::deserialize(Deserializer::from(table))?.with_advertised_address(),
                 publish_ports: newer.publish_ports,
                 gossip: newer.gossip,
+                relay: newer.relay,
             })
         };
         read().map_err(|error| malformed(path, text, &error))
@@ -80,8 +85,14 @@ impl Settings {
             layer: self.layer.over(lower.layer),
             publish_ports: self.publish_ports.or(lower.publish_ports),
             gossip: self.gossip.over(lower.gossip),
+            relay: self.relay.or(lower.relay),
         }
     }
+}
+
+fn relay_mode<'de, D: de::Deserializer<'de>>(value: D) -> Result<Option<RelayMode>, D::Error> {
+    let text = String::deserialize(value)?;
+    text.trim().parse().map(Some).map_err(de::Error::custom)
 }
 
 /// Reads ports as on the command line, or a list of texts and numbers.

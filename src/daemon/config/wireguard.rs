@@ -1,4 +1,4 @@
-//! Settings of WireGuard, which carries encrypted networks.
+//! Settings of WireGuard, which carries encrypted networks and the tunnels across NAT.
 
 use std::str::FromStr;
 
@@ -24,6 +24,32 @@ impl FromStr for WireguardMode {
             _ => Err(SettingError::Word {
                 given: text.to_owned(),
                 words: "auto, kernel, userspace",
+            }),
+        }
+    }
+}
+
+/// Whether a node forwards the packets of members that cannot connect to each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum RelayMode {
+    /// If both reach it.
+    #[default]
+    Auto,
+    /// It does not.
+    Never,
+}
+
+impl FromStr for RelayMode {
+    type Err = SettingError;
+
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        match text.to_ascii_lowercase().as_str() {
+            "auto" => Ok(Self::Auto),
+            "never" => Ok(Self::Never),
+            _ => Err(SettingError::Word {
+                given: text.to_owned(),
+                words: "auto, never",
             }),
         }
     }

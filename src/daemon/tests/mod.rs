@@ -64,7 +64,7 @@ impl Node {
         let listeners =
             Listeners::open(&config, ControlServer::open(&socket, &progress).await?).await?;
         let sockets = Sockets::bind(config.listen)?;
-        let member = LocalMember::find(&config, &store, sockets.addr, may_found, &progress).await?;
+        let member = LocalMember::find(&config, &store, &sockets, may_found, &progress).await?;
         let daemon = Daemon::start(
             member,
             false,
@@ -74,6 +74,7 @@ impl Node {
             &config,
             PortRanges::default(),
             &weft_core::netdb::GossipSettings::default(),
+            crate::config::RelayMode::Auto,
             &progress,
         )
         .await?;

@@ -1,0 +1,96 @@
+//! `weft node add`: this node opens the connection over which a waiting host joins.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+use weft_core::{
+    model::{Name, NodeId},
+    paths::PathKind,
+    tables::NODES,
+};
+use weft_transport::join::{InviteError, JoinRefusal, invite};
+
+use crate::{Controller, ControllerError};
+
+/// Time limit until the admitted host is a working member, and the interval of the check.
+const MEMBER_WITHIN: Duration = Duration::from_secs(15);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// The response to `POST /v1/members`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct AddedMember {
+    /// The new node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: Name,
+    /// The address at which this node has reached it.
+    pub address: SocketAddr,
+}
+
+/// Why a host is not a working member.
+#[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
+pub enum AddMemberError {
+    #[error("no address of a host is given")]
+    NoAddress,
+    #[error("{0}")]
+    Unsupported(String),
+    #[error(transparent)]
+    Invitation(#[from] InviteError),
+    #[error(
+        "{0} was admitted, but does not answer this node: open its UDP ports of gossip and WireGuard; `weft doctor` looks for the cause"
+    )]
+    Silent(Name),
+    #[error(transparent)]
+    Controller(#[from] ControllerError),
+}
+
+impl Controller {
+    /// Admits the host that waits at one of these addresses, and waits until it is a working member.
+    #[doc(hidden)]
+    pub async fn add_member(
+        &self,
+        addresses: &[SocketAddr],
+    ) -> Result<AddedMember, AddMemberError> {
+        if let Some(obstacle) = self.trust.joins.obstacle_to_tunnels().await? {
+            return Err(AddMemberError::Unsupported(obstacle));
+        }
+        if self.parts.raft.leader().is_none() {
+            return Err(InviteError::Refused(JoinRefusal::NoLeader).into());
+        }
+        let mut last = AddMemberError::NoAddress;
+        for &address in addresses {
+            match invite(address, self.parts.tls.clone(), Arc::new(self.clone())).await {
+                Ok((node, name)) => {
+                    let added = AddedMember {
+                        node,
+                        name,
+                        address,
+                    };
+                    return match timeout(MEMBER_WITHIN, self.until_member(&added)).await {
+                        Ok(answered) => Ok(answered.map(|()| added)?),
+                        Err(_elapsed) => Err(AddMemberError::Silent(added.name)),
+                    };
+                }
+                Err(error @ InviteError::Unreachable { .. }) => last = error.into(),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(last)
+    }
+
+    async fn until_member(&self, added: &AddedMember) -> Result<(), ControllerError> {
+        let handle = &self.parts.handle;
+        handle.add_member_address(added.node, added.address).await?;
+        loop {
+            let is_connected = handle.paths().await?.kind(added.node) != PathKind::Missing;
+            if is_connected && handle.record(NODES, added.node).await?.is_some() {
+                return Ok(());
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    }
+}

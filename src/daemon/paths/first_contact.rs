@@ -1,0 +1,78 @@
+//! The first start of a node that has joined: it waits for its paths, and leaves again if it can have none.
+//!
+//! A member of release 0.3.0 admits a node behind NAT without noticing it. Only the node can undo that.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use weft_api::http::types::{Code, Failure};
+use weft_controller::Controller;
+use weft_core::paths::PathKind;
+use weft_transport::{Handle, Stopped, host_address::is_own};
+
+/// Time limit for the paths. The status reports those that are missing later.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
+/// Time without a datagram or a tunnel after which a member is asked why.
+const ASK_AFTER: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_millis(10);
+
+/// Waits until the members reach this node. Returns the error if it is behind NAT, and cannot use a tunnel.
+pub(crate) async fn until_connected(
+    handle: &Handle,
+    controller: &Controller,
+    has_wireguard: bool,
+) -> Result<Option<Failure>, Stopped> {
+    let started = Instant::now();
+    let mut has_asked = false;
+    while started.elapsed() < CONNECTED_WITHIN {
+        let paths = handle.paths().await?;
+        let kinds = || paths.peers.values().map(|peer| peer.kind);
+        let has_tunnel = kinds().any(|kind| !matches!(kind, PathKind::Direct | PathKind::Missing));
+        let is_reached = has_tunnel || handle.datagrams_received() > 0;
+        if is_reached && paths.peers.values().all(|peer| !peer.is_pending) {
+            break;
+        }
+        let is_trying = kinds().any(|kind| kind != PathKind::Direct);
+        if !is_reached && !is_trying && !has_asked && started.elapsed() >= ASK_AFTER {
+            has_asked = true;
+            if let Some(why) = obstacle(handle, controller, has_wireguard).await? {
+                let message =
+                    format!("this host is behind NAT, and {why}; it has left the cluster again");
+                return Ok(Some(Failure::new(Code::Failed, message)));
+            }
+        }
+        sleep(CHECK_EVERY).await;
+    }
+    Ok(None)
+}
+
+async fn obstacle(
+    handle: &Handle,
+    controller: &Controller,
+    has_wireguard: bool,
+) -> Result<Option<String>, Stopped> {
+    let Some((member, address)) = handle.live_member(0).await? else {
+        return Ok(None);
+    };
+    handle.check_path(member).await?;
+    let answer = controller
+        .reachability
+        .check_reachability(member, address)
+        .await;
+    if !answer
+        .is_ok_and(|answer| !answer.at_advertised && !answer.at_source && !is_own(answer.source))
+    {
+        return Ok(None);
+    }
+    if !has_wireguard {
+        return Ok(Some("it cannot use a tunnel: run the daemon as root, with the kernel data plane, and with WireGuard or /dev/net/tun".to_owned()));
+    }
+    let paths = handle.paths().await?;
+    let is_unsupported = paths
+        .peers
+        .get(&member)
+        .is_some_and(|peer| peer.is_unsupported);
+    Ok(is_unsupported.then(|| {
+        format!("the member at {address} cannot use a tunnel: upgrade all members to weft 0.4.0")
+    }))
+}
