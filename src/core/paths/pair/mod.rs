@@ -3,6 +3,8 @@
 //! A *check* calls the member and sends it offers, until the pair is direct or a ping has passed the tunnel. A working tunnel is only
 //! *verified* with pings when there is a doubt. If they are lost, a check begins.
 
+mod report;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -10,8 +12,8 @@ use std::{
 };
 
 use super::{
-    NodeCard, PairRoute, PathFault, PathKind, PathMessage, PathVia, PeerPath, TunnelPlan,
-    calls::PairCalls, message::Greeting, retry::RetryTimer, selector::PathSelector,
+    NodeCard, PairRoute, PathMessage, PathVia, TunnelPlan, calls::PairCalls, message::Greeting,
+    retry::RetryTimer, selector::PathSelector,
 };
 use crate::{
     membership::{MemberStatus, SwimMember},
@@ -37,8 +39,6 @@ const HANDSHAKE_MIN: Duration = Duration::from_millis(300);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Minimum time for a route before another one is used.
 const ROUTE_WITHIN: Duration = Duration::from_secs(2);
-/// Duration of a check after which it is reported.
-const FAULT_AFTER: Duration = Duration::from_secs(5);
 /// Limits of the interval at which a pair with a working tunnel calls again, because it may have become direct.
 const RECHECK_MIN: Duration = Duration::from_secs(2);
 const RECHECK_MAX: Duration = Duration::from_secs(30);
@@ -65,21 +65,6 @@ pub(super) enum PairAction {
     /// With the number of earlier offers in this check.
     OfferThroughMembers(usize),
     Connected,
-}
-
-/// What the rest of the node depends on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct PairSummary {
-    plan: Option<TunnelPlan>,
-    known_address: Option<SocketAddr>,
-    pub(super) port: Option<u16>,
-    pub(super) is_distant: bool,
-    /// The address of the member, if it relays and this node can call it.
-    pub(super) relay_address: Option<SocketAddr>,
-    /// The address of the member, if it lies outside this node's NAT.
-    pub(super) outside: Option<SocketAddr>,
-    /// Whether the member is direct and behind NAT, so that this node is likely behind it too.
-    pub(super) shares_nat: bool,
 }
 
 #[derive(Debug)]
@@ -733,78 +718,6 @@ impl PairState {
 
     pub(super) fn datagram_address(&self) -> Option<SocketAddr> {
         self.card.filter(|_| self.is_used).map(inside_tunnel)
-    }
-
-    fn dialed(&self) -> Option<SocketAddr> {
-        match self.route? {
-            PairRoute::Dial(address) => Some(address),
-            PairRoute::Listen | PairRoute::Port => None,
-        }
-    }
-
-    pub(super) fn plan(&self) -> Option<TunnelPlan> {
-        let card = self.card?;
-        // A connection that this node can open needs no tunnel, and works before the keys are exchanged.
-        let direct = self.dialed().filter(|_| !self.calls.has_failed());
-        let tunnel = (self.is_used || self.is_forced).then(|| inside_tunnel(card));
-        Some(TunnelPlan {
-            card,
-            route: self.route?,
-            redirect: self.selector.as_ref().and_then(PathSelector::redirect),
-            round: self.round,
-            is_used: self.is_used,
-            has_nat: self.may_have_nat(),
-            streams: direct.or(tunnel),
-        })
-    }
-
-    pub(super) fn summary(&self) -> PairSummary {
-        let relays = self.card.is_some_and(|card| card.relays);
-        let called = self.dialed().or(self.calls.last_reached());
-        PairSummary {
-            plan: self.plan(),
-            known_address: self.known_address(),
-            port: self.selector.as_ref().map(PathSelector::port),
-            is_distant: self.is_used || (self.check.is_some() && self.may_have_nat()),
-            relay_address: called.filter(|_| relays),
-            outside: called.filter(|_| self.has_tunnel() && self.nat.is_own_translated),
-            shares_nat: self.is_checked && self.nat.is_member_behind_nat,
-        }
-    }
-
-    pub(super) fn view(&self, now: Instant, is_alive: bool) -> PeerPath {
-        let has_nat = self.may_have_nat();
-        let kind = match self.route {
-            Some(PairRoute::Port) if self.is_used => {
-                self.relay().map_or(PathKind::Punched, PathKind::Relayed)
-            }
-            Some(_) if self.is_used => PathKind::Tunnel,
-            _ if has_nat && self.needs_tunnel(now) => PathKind::Missing,
-            _ => PathKind::Direct,
-        };
-        let is_old = |check: &PairCheck| check.since + FAULT_AFTER <= now;
-        let is_faulty = self.check.as_ref().is_some_and(is_old) && kind != PathKind::Direct;
-        PeerPath {
-            kind,
-            has_nat,
-            is_dialed: self.dialed().is_some(),
-            is_unsupported: self.is_unsupported,
-            is_pending: has_nat && is_alive && self.check.is_some() && !self.is_used && !is_faulty,
-            fault: self.fault(now, is_alive).filter(|_| is_faulty),
-        }
-    }
-
-    /// Returns `None` if the member may be down.
-    fn fault(&self, now: Instant, is_alive: bool) -> Option<PathFault> {
-        let answered = self.selector.as_ref().and_then(PathSelector::answered_at);
-        if let Some((called, card)) = self.calls.last_reached().zip(self.card) {
-            let endpoint = SocketAddr::new(called.ip(), card.wireguard.endpoint.port());
-            Some(PathFault::TunnelToMember(endpoint))
-        } else if answered.is_some() || self.calls.is_called_within(now, RECENT) {
-            Some(PathFault::TunnelFromMember)
-        } else {
-            is_alive.then_some(PathFault::NoRelay)
-        }
     }
 }
 
