@@ -28,6 +28,7 @@ impl<O: Observer> Simulation<O> {
     /// Stops the program of a machine and erases its disk. At the next start, a new node has the same address.
     pub fn lose_disk(&mut self, at: usize) {
         self.crash(at);
+        self.reset_kernel(at);
         self.counts.lost_disks += 1;
         let machine = &mut self.machines[at];
         machine.id = NodeId(machine.id.0 + (1 << 32));

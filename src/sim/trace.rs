@@ -20,6 +20,10 @@ impl Trace {
         }
     }
 
+    pub(super) fn value(self) -> u64 {
+        self.0
+    }
+
     /// Adds a number to the hash.
     pub fn note_number(&mut self, number: u64) {
         self.note(&number.to_le_bytes());

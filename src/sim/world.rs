@@ -9,6 +9,7 @@ use super::{
     link::Links,
     machine::{Machine, SimulationCounters},
     observer::{NoObserver, Observer},
+    path_io::{DatagramOrigin, KernelEvent, NatState, PathInput},
     processor::{SharedProcessor, SimThread},
     settings::SimulationSettings,
     trace::Trace,
@@ -16,7 +17,7 @@ use super::{
 use weft_core::{
     membership::{Identity, MemberStatus, MemberUpdate},
     model::{Boot, ClusterId, Generation, Instant, NodeId, Now, UnixMillis},
-    netdb::{CallId, PutMode},
+    netdb::{CallId, PutMode, StreamCall},
     node::{Node, NodeConfig, NodeEvent},
     wire::{
         keyring::{ClusterKey, KeyId, Keyring},
@@ -28,7 +29,7 @@ use weft_core::{
 /// Wall clock at the start of a simulation: a time in 2026.
 pub(super) const START_TIME: UnixMillis = UnixMillis(1_790_000_000_000);
 /// Timeout of a stream request.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -37,12 +38,14 @@ pub(super) enum SimEvent {
         to: usize,
         boot: Boot,
         bytes: Bytes,
+        origin: Option<Box<DatagramOrigin>>,
     },
     /// A datagram that waited until the receiver's link was free.
     Received {
         to: usize,
         boot: Boot,
         bytes: Bytes,
+        origin: Option<Box<DatagramOrigin>>,
     },
     Request {
         from: (usize, Boot),
@@ -61,6 +64,12 @@ pub(super) enum SimEvent {
     },
     /// A shared core is free for the next thread.
     CoreFree(Option<SimThread>),
+    Kernel(Box<KernelEvent>),
+    Path {
+        to: usize,
+        boot: Boot,
+        input: Box<PathInput>,
+    },
 }
 
 /// A simulated cluster.
@@ -89,6 +98,8 @@ pub struct Simulation<O = NoObserver> {
     direct_up_to: Option<usize>,
     /// `None` while processor time is free.
     pub(super) processor: Option<SharedProcessor>,
+    /// See [`Self::enable_nat`].
+    pub(super) nat: Option<Box<NatState>>,
 }
 
 impl Simulation {
@@ -138,10 +149,15 @@ impl<O: Observer> Simulation<O> {
             cluster,
             direct_up_to: None,
             processor: None,
+            nat: None,
         }
     }
 
-    fn addr(at: usize) -> SocketAddr {
+    /// Returns the advertised address of a machine.
+    pub(super) fn addr(&self, at: usize) -> SocketAddr {
+        if let Some(nat) = &self.nat {
+            return SocketAddr::new(nat.underlay.routers.address(at), 9338);
+        }
         SocketAddr::from(([10, (at >> 16) as u8, (at >> 8) as u8, at as u8], 9338))
     }
 
@@ -211,6 +227,7 @@ impl<O: Observer> Simulation<O> {
         disk.synced = (disk.attached.clone(), disk.entries.clone());
         self.machines[at].node = Some(Box::new(node));
         self.machines[at].timer = None;
+        self.enable_paths(at);
         self.after(at);
     }
 
@@ -221,7 +238,7 @@ impl<O: Observer> Simulation<O> {
         let config = NodeConfig {
             cluster,
             node: self.machines[at].id,
-            addr: Self::addr(at),
+            addr: self.addr(at),
             boot,
             generation: Generation::begun_by(boot),
             keyring,
@@ -266,7 +283,7 @@ impl<O: Observer> Simulation<O> {
 
     /// Returns the members that a machine has on disk: addresses of the others, not necessarily their current boot
     /// numbers.
-    fn known_members(&self, at: usize) -> Vec<MemberUpdate> {
+    pub(super) fn known_members(&self, at: usize) -> Vec<MemberUpdate> {
         let others = (0..self.machines.len()).filter(|other| *other != at);
         let known = others.filter(|other| self.machines[*other].disk.boot != Boot::default());
         known.map(|other| self.member(other)).collect()
@@ -276,7 +293,7 @@ impl<O: Observer> Simulation<O> {
         MemberUpdate {
             identity: Identity {
                 node: self.machines[at].id,
-                addr: Self::addr(at),
+                addr: self.addr(at),
                 boot: self.machines[at].disk.boot,
                 rejoin: 0,
             },
@@ -309,24 +326,19 @@ impl<O: Observer> Simulation<O> {
         };
         self.observer.touched(at, self.now, &node);
         let boot = self.machines[at].disk.boot;
+        self.follow_paths(at, &mut node);
         while let Some(transmit) = node.poll_transmit() {
-            self.send_datagram(at, transmit.to, &transmit.datagram);
+            if self.has_nat() {
+                self.send_through_nat(at, transmit.to, transmit.datagram);
+            } else {
+                self.send_datagram(at, transmit.to, &transmit.datagram);
+            }
         }
         while let Some(call) = node.poll_stream() {
-            if self.reaches(at, call.id.to) {
-                self.counts.stream_bytes += call.request.len() as u64;
-                let delay = self
-                    .links
-                    .draw_call_delay(&mut self.rng, call.request.len());
-                let arrives = self.now + delay;
-                self.schedule(
-                    arrives,
-                    SimEvent::Request {
-                        from: (at, boot),
-                        call: call.id,
-                        bytes: call.request,
-                    },
-                );
+            if self.has_nat() {
+                self.open_stream_through_nat(at, call);
+            } else if self.reaches(at, call.id.to) {
+                self.send_request((at, boot), call);
             } else {
                 self.schedule(
                     self.now + STREAM_TIMEOUT,
@@ -368,11 +380,27 @@ impl<O: Observer> Simulation<O> {
         self.machines[at].node = Some(node);
     }
 
+    pub(super) fn send_request(&mut self, from: (usize, Boot), call: StreamCall) {
+        let StreamCall { id, request } = call;
+        self.counts.stream_bytes += request.len() as u64;
+        let delay = self.links.draw_call_delay(&mut self.rng, request.len());
+        let event = SimEvent::Request {
+            from,
+            call: id,
+            bytes: request,
+        };
+        self.schedule(self.now + delay, event);
+    }
+
     /// Returns whether a machine can open a stream to a node: both directions are open, the node still exists, and
     /// both belong to the same cluster.
-    fn reaches(&self, at: usize, node: NodeId) -> bool {
+    pub(super) fn reaches(&mut self, at: usize, node: NodeId) -> bool {
         let to = machine_of(node);
-        let open = self.links.is_open(at, to) && self.links.is_open(to, at);
+        let open = if self.has_nat() {
+            self.stream_passes(at, node)
+        } else {
+            self.can_call(at, to)
+        };
         let is_ours = self.is_of_second(at) == self.is_of_second(to);
         open && is_ours && self.machines[to].id == node
     }
@@ -409,6 +437,7 @@ impl<O: Observer> Simulation<O> {
                     to,
                     boot,
                     bytes: datagram.clone(),
+                    origin: None,
                 },
             );
         }
@@ -431,18 +460,27 @@ impl<O: Observer> Simulation<O> {
         true
     }
 
-    fn handle(&mut self, event: SimEvent) {
-        let to = match &event {
-            SimEvent::Datagram { to, .. } | SimEvent::Received { to, .. } => *to,
+    pub(super) fn handle(&mut self, event: SimEvent) {
+        let to = match event {
+            SimEvent::Datagram { to, .. }
+            | SimEvent::Received { to, .. }
+            | SimEvent::Path { to, .. } => to,
             SimEvent::Request { call, .. } => machine_of(call.to),
             SimEvent::Reply { to, .. } => to.0,
-            SimEvent::Timer { node, .. } => *node,
-            SimEvent::CoreFree(previous) => return self.run_next_thread(*previous),
+            SimEvent::Timer { node, .. } => node,
+            SimEvent::CoreFree(previous) => return self.run_next_thread(previous),
+            SimEvent::Kernel(event) => return self.handle_kernel_event(*event),
         };
         if self.machines[to].paused_until > self.now {
             return self.schedule(self.machines[to].paused_until, event);
         }
-        let SimEvent::Datagram { boot, bytes, to } = event else {
+        let SimEvent::Datagram {
+            boot,
+            bytes,
+            to,
+            origin,
+        } = event
+        else {
             return self.submit(to, event);
         };
         if boot != self.machines[to].disk.boot {
@@ -454,7 +492,12 @@ impl<O: Observer> Simulation<O> {
             return;
         };
         self.machines[to].receives_from = received;
-        let event = SimEvent::Received { to, boot, bytes };
+        let event = SimEvent::Received {
+            to,
+            boot,
+            bytes,
+            origin,
+        };
         match line > self.now {
             true => self.schedule(line, event),
             false => self.submit(to, event),
@@ -465,7 +508,15 @@ impl<O: Observer> Simulation<O> {
     pub(super) fn execute(&mut self, to: usize, event: SimEvent) {
         let current = self.machines[to].disk.boot;
         match event {
-            SimEvent::Received { boot, bytes, to } if boot == current => self.receive(to, &bytes),
+            SimEvent::Received {
+                boot,
+                bytes,
+                to,
+                origin,
+            } if boot == current => self.receive(to, &bytes, origin.as_deref()),
+            SimEvent::Path { boot, input, .. } => {
+                self.handle_path_input(to, boot == current, *input);
+            }
             SimEvent::Request { from, call, bytes } => self.answer(from, call, &bytes),
             SimEvent::Reply {
                 to: (_, boot),
@@ -482,6 +533,7 @@ impl<O: Observer> Simulation<O> {
                 if boot == current && self.machines[to].timer == Some(due) =>
             {
                 self.machines[to].timer = None;
+                self.count_timeout(to);
                 let due =
                     |node: &Node, now: Instant| node.poll_timeout().is_some_and(|at| at <= now);
                 self.with(to, |node, now| {
@@ -495,14 +547,25 @@ impl<O: Observer> Simulation<O> {
             | SimEvent::Received { .. }
             | SimEvent::Reply { .. }
             | SimEvent::Timer { .. }
+            | SimEvent::Kernel(_)
             | SimEvent::CoreFree(_) => {}
         }
     }
 
-    fn receive(&mut self, to: usize, datagram: &[u8]) {
+    fn receive(&mut self, to: usize, datagram: &[u8], origin: Option<&DatagramOrigin>) {
         self.counts.datagrams += 1;
         // The node counts rejected datagrams, and tests check the counters.
-        let _ = self.with(to, |node, now| node.handle_datagram(now, datagram));
+        let _ = self.with(to, |node, now| {
+            let Some(&DatagramOrigin { source, port }) = origin else {
+                return node.handle_datagram(now, datagram);
+            };
+            let received = match port {
+                Some(_) => node.receive_path_datagram(now, port, source, datagram),
+                None => node.receive_datagram_from(now, source, datagram),
+            };
+            node.handle_backlog(now, usize::MAX);
+            received
+        });
     }
 
     fn answer(&mut self, from: (usize, Boot), call: CallId, request: &[u8]) {
