@@ -8,13 +8,13 @@ use weft_core::{
     model::{Key, NetworkId, TableName, Value},
     netdb,
 };
-use weft_sim::SimulationSettings;
+use weft_sim::{NatTopology, SimulationSettings};
 
 use super::{
     Simulation, SimulationCounters, Trace,
     check::{self, Barriers, Checkers, Connections, SyncClaims, Violation},
     fault::Faults,
-    recovery,
+    nat, recovery,
     schedule::{self, Action, KEY_SPREADS_WITHIN, Schedule, Size},
 };
 
@@ -37,6 +37,8 @@ pub struct Chaos {
     pub settings: SimulationSettings,
     /// The actions of the chaos phase.
     pub schedule: Schedule,
+    /// The routers and missing links, if the nodes may use tunnels.
+    pub topology: Option<NatTopology>,
 }
 
 /// Event counts of a run, so that a test can assert that each event occurred.
@@ -104,7 +106,16 @@ impl Chaos {
             settings: settings(&mut rng),
             schedule: schedule::draw(seed, size, &faults),
             faults,
+            topology: None,
         }
+    }
+
+    /// Returns the same run in a random topology that has a path for each pair, with the faults of routers and kernels in addition.
+    pub fn with_nat(mut self) -> Self {
+        let topology = nat::draw_connected_topology(self.seed, self.size.machines);
+        nat::add_faults(&mut self.schedule, self.seed, self.size.machines, &topology);
+        self.topology = Some(topology);
+        self
     }
 
     /// Returns the same run with a deliberate defect in the nodes.
@@ -120,8 +131,16 @@ impl Chaos {
     pub fn run(&self) -> Result<Report, Violation> {
         let checkers = Checkers::default();
         let settings = self.settings.clone();
+        let mut world = Simulation::unstarted(self.seed, self.size.machines, checkers, settings);
+        if let Some(topology) = &self.topology {
+            world.enable_nat(topology.clone());
+            world.observer.connections.allow_for_tunnels();
+            world.start_together();
+        } else {
+            (0..self.size.machines).for_each(|at| world.start(at));
+        }
         let mut run = Run {
-            world: Simulation::set_up(self.seed, self.size.machines, checkers, settings),
+            world,
             left: BTreeSet::new(),
             seen: EventCounts::default(),
         };
@@ -227,6 +246,10 @@ impl Run {
             Action::PromoteKey => world.promote_key(),
             Action::DistributeKeys(at) => world.update_keys(at),
             Action::SendUnknown(at) => world.send_unknown_record(at),
+            Action::FlushRouter(router) => world.flush_router(router),
+            Action::ChangeAddress(router) => world.change_router_address(router),
+            Action::PowerOff(at) => self.end(at, Simulation::power_off),
+            Action::ChangeWireguardKeys(at) => world.change_wireguard_keys(at),
         }
     }
 
@@ -325,6 +348,7 @@ impl Run {
             self.world.update_keys(at);
             self.record_fault(&Action::DistributeKeys(at));
         }
+        nat::add_unknown_nodes(&mut self.world);
     }
 
     fn check_recovery(mut self) -> Result<Report, Violation> {

@@ -14,6 +14,7 @@ pub mod clock;
 pub mod fault;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 pub mod measure;
+pub mod nat;
 pub mod recovery;
 pub mod schedule;
 pub mod shrink;

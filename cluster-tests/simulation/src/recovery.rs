@@ -9,6 +9,7 @@ use weft_sim::SimulationSettings;
 use super::{
     chaos::Run,
     check::{self, Violation},
+    nat,
     schedule::PAUSE_MAX,
     world::draw,
 };
@@ -66,7 +67,11 @@ fn crash_one(run: &mut Run) -> Result<(), Violation> {
     let world = &mut run.world;
     let at = draw(&mut world.rng, world.machines.len());
     let gone = world.machines[at].id;
-    let limit = check::hidden_within(&world.settings.membership);
+    let mut limit = check::hidden_within(&world.settings.membership);
+    if world.has_nat() {
+        // The suspicion of the first member, and that of a member which only confirms its report.
+        limit += nat::tunnel_suspicion() * 2;
+    }
     run.crash(at);
     let is_hidden = |world: &mut super::Simulation| check::is_hidden(world, gone).is_ok();
     let took = run.world.run_until(FAST_CHECK_INTERVAL, limit, is_hidden);
@@ -77,6 +82,7 @@ fn crash_one(run: &mut Run) -> Result<(), Violation> {
 
 fn agree(world: &super::Simulation) -> Result<(), Violation> {
     check::members_agree(world)?;
+    nat::pairs_are_connected(world)?;
     check::converged(world)
 }
 

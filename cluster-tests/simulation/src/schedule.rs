@@ -77,6 +77,14 @@ pub enum Action {
     DistributeKeys(usize),
     /// A node sends a record of an unknown type.
     SendUnknown(usize),
+    /// A router loses its mappings.
+    FlushRouter(usize),
+    /// A router gets a new outer address.
+    ChangeAddress(usize),
+    /// A machine stops, including its kernel.
+    PowerOff(usize),
+    /// A node replaces its WireGuard keys.
+    ChangeWireguardKeys(usize),
 }
 
 impl fmt::Display for Action {

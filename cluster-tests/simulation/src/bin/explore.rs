@@ -43,6 +43,9 @@ struct Args {
     /// Number of machines instead of two to seven. Above 32, the protocols avoid redundant messages
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..))]
     machines: Option<u8>,
+    /// Put the machines into a random topology with NAT and missing links
+    #[arg(long)]
+    nat: bool,
     /// Maximum number of runs to shorten a failing schedule; 0 does not shorten it
     #[arg(long, default_value_t = 400)]
     shrink: usize,
@@ -55,7 +58,8 @@ impl Args {
     fn chaos(&self, seed: u64) -> Chaos {
         let mut size = Chaos::new(seed).size;
         size.machines = self.machines.map_or(size.machines, usize::from);
-        Chaos::sized(seed, size)
+        let chaos = Chaos::sized(seed, size);
+        if self.nat { chaos.with_nat() } else { chaos }
     }
 }
 
@@ -99,6 +103,9 @@ fn one(args: &Args, seed: u64) -> ExitCode {
         "seed {seed}: {} machines, {} networks, {}",
         chaos.size.machines, chaos.size.networks, chaos.faults
     );
+    if let Some(topology) = &chaos.topology {
+        println!("{topology:?}");
+    }
     match chaos.run() {
         Ok(report) => {
             println!("{report:#?}");
@@ -142,7 +149,8 @@ fn traced(chaos: &Chaos) -> Result<Report, Violation> {
         .with_ansi(false);
     let filter = Targets::new()
         .with_target("weft_core::netdb", Level::TRACE)
-        .with_target("cluster_tests", Level::INFO);
+        .with_target("weft_core::paths", Level::TRACE)
+        .with_target("simulation", Level::INFO);
     let printed = tracing_subscriber::registry().with(lines.with_filter(filter));
     tracing::subscriber::with_default(printed, || chaos.run())
 }

@@ -13,7 +13,7 @@ use weft_core::{
 use weft_sim::world::machine_of;
 
 use super::Violation;
-use crate::Simulation;
+use crate::{Simulation, nat};
 
 const PROPERTY: &str = "no node marks a reachable, healthy node as down";
 const NO_MEMBER_MISSING: &str = "no node lacks a reachable member for longer than one repair round";
@@ -33,6 +33,8 @@ pub struct Connections {
     apart: BTreeSet<(usize, usize)>,
     /// End of the last fault between the other pairs.
     faulted: BTreeMap<(usize, usize), Instant>,
+    /// The additional time for which a pair must have been connected.
+    allowance: Duration,
     /// Running nodes.
     running: BTreeSet<NodeId>,
     /// Nodes marked as down because of a fault.
@@ -42,6 +44,11 @@ pub struct Connections {
 }
 
 impl Connections {
+    /// Adds the longer suspicions of pairs with a tunnel to the limits.
+    pub fn allow_for_tunnels(&mut self) {
+        self.allowance = nat::tunnel_suspicion();
+    }
+
     /// Records the nodes that are unhealthy or disconnected now. Call it before and after each change of that state.
     pub fn note(world: &mut Simulation) {
         let now = world.now();
@@ -52,7 +59,7 @@ impl Connections {
         let mut apart = BTreeSet::new();
         for one in 0..well.len() {
             for other in one + 1..well.len() {
-                let is_open = world.links.is_open(one, other) && world.links.is_open(other, one);
+                let is_open = nat::has_path(world, one, other);
                 if is_slow || !is_open || well[one].is_none() || well[other].is_none() {
                     apart.insert((one, other));
                 }
@@ -75,7 +82,12 @@ impl Connections {
             let pair = (one.min(other), one.max(other));
             let faulted = connections.faulted.get(&pair).copied().unwrap_or_default();
             let well_for = now.saturating_duration_since(faulted);
-            one != other && !connections.apart.contains(&pair) && well_for > REPAIRED_WITHIN
+            // A new node cannot announce itself to one behind NAT.
+            let is_direct = world.can_call(one, other) && world.can_call(other, one);
+            one != other
+                && is_direct
+                && !connections.apart.contains(&pair)
+                && well_for > REPAIRED_WITHIN + connections.allowance
         };
         let lacks = |one: usize, other: NodeId| {
             let node = world.machines[one].node.as_ref();
@@ -115,7 +127,7 @@ impl Connections {
         let faulted = self.faulted.get(&pair).copied().unwrap_or_default();
         let well_for = now.saturating_duration_since(faulted);
         let is_gone = self.apart.contains(&pair) || !self.running.contains(node);
-        if is_gone || well_for < HEALTHY_FOR {
+        if is_gone || well_for < HEALTHY_FOR + self.allowance {
             self.explained += 1;
             return;
         }

@@ -9,6 +9,8 @@ mod loads;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod mutations;
 #[cfg(test)]
+mod nat;
+#[cfg(test)]
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod overload;
 #[cfg(test)]
