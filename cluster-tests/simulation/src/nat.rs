@@ -97,10 +97,8 @@ pub fn add_faults(schedule: &mut Schedule, seed: u64, machines: usize, topology:
 pub fn add_unknown_nodes<O: Observer>(world: &mut Simulation<O>) {
     let both_ways = |(one, other)| [(one, other), (other, one)];
     for (at, through) in pairs(world.machines.len()).flat_map(both_ways) {
-        let node = world.machines[through].node.as_ref();
-        let known = node.and_then(|node| node.membership().member(world.machines[at].id));
-        let is_unknown = known.is_none_or(|member| member.state == MemberStatus::Left);
-        if is_unknown && world.can_call(through, at) && !world.can_call(at, through) {
+        if !knows(world, through, at) && world.can_call(through, at) && !world.can_call(at, through)
+        {
             world.introduce(at, through);
         }
     }
@@ -115,6 +113,16 @@ pub fn pairs(machines: usize) -> impl Iterator<Item = (usize, usize)> {
 pub fn has_path<O: Observer>(world: &Simulation<O>, one: usize, other: usize) -> bool {
     let is_member = |relay: &usize| is_alive(world, *relay, *relay);
     can_either_call(world, one, other) || world.common_relays(one, other).iter().any(is_member)
+}
+
+/// As [`has_path`], but a node can only call the members that it knows. One behind NAT does not notice a new id of a public machine.
+pub fn has_known_path<O: Observer>(world: &Simulation<O>, one: usize, other: usize) -> bool {
+    let calls =
+        |from, to| world.can_call(from, to) && (knows(world, from, to) || world.can_call(to, from));
+    let is_usable = |relay: &usize| {
+        is_alive(world, *relay, *relay) && calls(one, *relay) && calls(other, *relay)
+    };
+    calls(one, other) || calls(other, one) || world.common_relays(one, other).iter().any(is_usable)
 }
 
 /// Checks that the running nodes of each pair with a path consider each other alive, and that their packets pass.
@@ -140,6 +148,12 @@ pub fn pairs_are_connected<O: Observer>(world: &Simulation<O>) -> Result<(), Vio
 
 fn can_either_call<O: Observer>(world: &Simulation<O>, one: usize, other: usize) -> bool {
     world.can_call(one, other) || world.can_call(other, one)
+}
+
+fn knows<O: Observer>(world: &Simulation<O>, at: usize, member: usize) -> bool {
+    let node = world.machines[at].node.as_ref();
+    let known = node.and_then(|node| node.membership().member(world.machines[member].id));
+    known.is_some_and(|member| member.state != MemberStatus::Left)
 }
 
 fn is_alive<O: Observer>(world: &Simulation<O>, at: usize, member: usize) -> bool {

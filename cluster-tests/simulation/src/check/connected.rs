@@ -59,7 +59,7 @@ impl Connections {
         let mut apart = BTreeSet::new();
         for one in 0..well.len() {
             for other in one + 1..well.len() {
-                let is_open = nat::has_path(world, one, other);
+                let is_open = nat::has_known_path(world, one, other);
                 if is_slow || !is_open || well[one].is_none() || well[other].is_none() {
                     apart.insert((one, other));
                 }

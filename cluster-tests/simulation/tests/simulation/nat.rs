@@ -22,7 +22,7 @@ type NatWorld = Simulation<ArrivalObserver>;
 
 const SEEDS: Range<u64> = 0..8;
 /// Seeds of the chaos that failed in the past.
-const KEPT: [u64; 4] = [63, 71, 130, 386];
+const KEPT: [u64; 5] = [63, 71, 130, 386, 1053];
 const DELAY: Range<Duration> = Duration::from_millis(8)..Duration::from_millis(12);
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// The UDP and IPv4 headers of a datagram.
