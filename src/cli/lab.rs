@@ -165,6 +165,8 @@ impl From<ChaosArgs> for ChaosOptions {
     fn from(args: ChaosArgs) -> Self {
         Self {
             nodes: args.nodes,
+            nat: args.nat,
+            has_random_ports: args.random_ports,
             compose: args.compose,
             program: args.program,
             config: args.config,

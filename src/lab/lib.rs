@@ -24,6 +24,7 @@ mod faults;
 mod files;
 #[doc(hidden)]
 pub mod local;
+mod nat;
 mod plugin_socket;
 pub mod report;
 mod signals;

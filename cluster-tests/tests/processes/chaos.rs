@@ -45,6 +45,39 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// All packets between n2 and n3 pass the kernel of n1, so the partition of n3 is detected only if faults affect relayed packets.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn cluster_behind_nat_stays_correct_without_its_relay_and_after_a_lost_disk()
+-> anyhow::Result<()> {
+    let place = with_scenario(
+        "[[fault]]\ntype = 'partition'\nnodes = 3\nfor = '12s'\n\
+         [[fault]]\ntype = 'kill'\nnodes = 1\nfor = '2s'\n\
+         [[fault]]\ntype = 'lose-disk'\nnodes = 2\nfor = '1s'",
+    )?;
+    let options = "--nodes 3 --nat 2,3 --random-ports --seed 1 --scenario s.toml";
+
+    let report: Value = run(weft_as_root(&place, &format!("--json chaos {options}")))
+        .await?
+        .json()?;
+
+    assert_eq!(report["violations"], Value::Array(Vec::new()));
+    assert_eq!(report["nat"]["nodes"], serde_json::json!([2, 3]));
+    assert_eq!(list(&report["faults"]).len(), 3);
+    assert!(
+        report["faults"][0]["detected_ms"].is_u64(),
+        "{}",
+        report["faults"]
+    );
+    assert_eq!(report["service_skipped"], Value::Null);
+    assert_eq!(
+        report["repeat"],
+        format!("weft chaos {options} --converge-within 60s")
+    );
+    assert_eq!(fs::read_dir(&place)?.count(), 1);
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs user namespaces"]
 async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::lab::{list, processes_in, run, weft};
+use crate::lab::{list, processes_in, run, weft, weft_as_root};
 
 const SMALL: &str = "repetitions = 1\n[cluster]\nnodes = 4\n[workload]\ntimeout = '60s'\n";
 
@@ -88,6 +88,38 @@ async fn each_workload_has_a_delay_for_each_node_that_it_concerns() -> anyhow::R
         );
         assert_eq!(fs::read_dir(&place)?.count(), 1);
     }
+    Ok(())
+}
+
+/// Only n1 is public, so the delay of its packets applies twice between the others.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn entries_between_nodes_behind_nat_pass_the_relay() -> anyhow::Result<()> {
+    let place = with_file(
+        "repetitions = 1\n[cluster]\nnodes = 3\nnat = [2, 3]\nrandom-ports = true\n\
+         [workload]\ncount = 9\ntimeout = '60s'\n\
+         [[fault]]\ntype = 'delay'\ndelay = '40ms'\nnodes = 1",
+    )?;
+
+    let result: Value = run(weft_as_root(&place, "--json experiment run e.toml"))
+        .await?
+        .json()?;
+
+    let cell = &result["cells"][0];
+    assert_eq!(cell["nat"], "n2 n3 behind NAT with random ports");
+    let sample = &cell["repetitions"][0];
+    assert_eq!(delays(sample).len(), 9 * 2, "{cell}");
+    let of_writers_behind_nat = list(&sample["changes"])
+        .iter()
+        .map(list)
+        .filter(|arrivals| arrivals.iter().any(|arrival| arrival["node"] == 1));
+    let relayed = of_writers_behind_nat
+        .flatten()
+        .filter(|arrival| arrival["node"] != 1);
+    let mut relayed = Vec::from_iter(relayed.filter_map(|arrival| arrival["delay_ms"].as_f64()));
+    relayed.sort_by(f64::total_cmp);
+    // The uncertainty is at least the delay, but the links are symmetric.
+    assert!(relayed.get(relayed.len() / 2) > Some(&60.0), "{sample}");
     Ok(())
 }
 

@@ -14,6 +14,7 @@ Examples:
   weft chaos --nodes 10                         random faults; needs no root
   weft chaos --seed 7 --duration 60m            repeatable, for an hour
   weft chaos --scenario leader --report chaos.html
+  sudo weft chaos --nat 3,4,5                   three of the five nodes are behind NAT
   sudo weft chaos --compose                     in the cluster of `weft compose up`
   weft chaos --scenario loss -- weft bench convergence     run a command during the faults";
 
@@ -22,6 +23,17 @@ pub(crate) struct ChaosArgs {
     /// Number of nodes to start on this machine
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=200))]
     pub(crate) nodes: u8,
+    /// Put each of these nodes behind a NAT of its own, such as 3,4,5. Node 1 stays public; needs root on some kernels
+    #[arg(
+        long,
+        value_name = "NODES",
+        value_delimiter = ',',
+        conflicts_with = "compose"
+    )]
+    pub(crate) nat: Vec<u8>,
+    /// These NATs choose a random port for each flow, so the nodes behind them need a relay
+    #[arg(long, requires = "nat", conflicts_with = "compose")]
+    pub(crate) random_ports: bool,
     /// Use the running Compose cluster instead; needs root [default: $COMPOSE_PROJECT_NAME, or the only one]
     #[arg(long, value_name = "PROJECT", conflicts_with = "nodes")]
     pub(crate) compose: Option<Option<String>>,

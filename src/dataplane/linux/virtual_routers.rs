@@ -21,9 +21,13 @@ const TRANSLATION_CHAIN: &str = "postrouting";
 
 #[doc(hidden)]
 impl VirtualHost {
-    /// Gives all hosts of [`Self::create_connected`] a default route to a gateway that drops each packet. As on the Internet, a packet to
-    /// the private address of another site then gets no answer and no error.
-    pub async fn add_gateway(hosts: &[Self], gateway: Ipv4Net) -> Result<(), DataplaneError> {
+    /// Gives all hosts of [`Self::create_connected`] a route to `routed` through a gateway that drops each packet. As on the Internet, a
+    /// packet to the private address of another site then gets no answer and no error.
+    pub async fn add_gateway(
+        hosts: &[Self],
+        gateway: Ipv4Net,
+        routed: Ipv4Net,
+    ) -> Result<(), DataplaneError> {
         let Some(first) = hosts.first() else {
             return Ok(());
         };
@@ -32,18 +36,20 @@ impl VirtualHost {
         let netlink = switch.netlink().await?;
         set_up(&netlink, BRIDGE, Some(Prefix(gateway.into()))).await?;
         for host in hosts {
-            host.add_default_route(gateway.addr()).await?;
+            host.add_route(routed, gateway.addr()).await?;
         }
         Ok(())
     }
 
     /// Makes this host of [`Self::create_connected`] a router with NAT, and creates a host behind it. `gateway` and `address` are the
-    /// private addresses of the two. The NAT keeps the port of a flow if it is free, unless it has random ports.
+    /// private addresses of the two, and the host gets a route to `routed`. The NAT keeps the port of a flow if it is free, unless it has
+    /// random ports.
     pub async fn create_behind_nat(
         &self,
         path: PathBuf,
         gateway: Ipv4Net,
         address: Ipv4Net,
+        routed: Ipv4Net,
         has_random_ports: bool,
     ) -> Result<Self, DataplaneError> {
         let host = Self::create(path).await?;
@@ -52,7 +58,7 @@ impl VirtualHost {
         set_up(&router, PRIVATE_INTERFACE, Some(Prefix(gateway.into()))).await?;
         let private = host.netlink().await?;
         set_up(&private, INTERFACE, Some(Prefix(address.into()))).await?;
-        host.add_default_route(gateway.addr()).await?;
+        host.add_route(routed, gateway.addr()).await?;
         self.set_forwarding(true).await?;
         self.translate(has_random_ports).await?;
         Ok(host)
@@ -108,14 +114,15 @@ impl VirtualHost {
         set.await.map_err(refused("set the forwarding of a router"))
     }
 
-    async fn add_default_route(&self, gateway: Ipv4Addr) -> Result<(), DataplaneError> {
+    async fn add_route(&self, routed: Ipv4Net, gateway: Ipv4Addr) -> Result<(), DataplaneError> {
         let netlink = self.netlink().await?;
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
             .output_interface(find(&netlink, INTERFACE).await?)
+            .destination_prefix(routed.network(), routed.prefix_len())
             .gateway(gateway)
             .build();
         let change = NetlinkChange::create(RouteNetlinkMessage::NewRoute(route));
         let added = netlink.execute(change).await;
-        added.map_err(refused("add a default route"))
+        added.map_err(refused("add a route"))
     }
 }

@@ -18,7 +18,7 @@ use super::{
     history::Recorder,
     report::{FalseDetection, FaultReport},
 };
-use crate::cluster::NodeSlot;
+use crate::{cluster::NodeSlot, nat::NatLayout};
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -40,11 +40,12 @@ pub(super) struct MemberViews {
     /// The index of each node, including replaced ones.
     indices: BTreeMap<NodeId, usize>,
     count: usize,
+    nat: NatLayout,
     _watches: JoinSet<()>,
 }
 
 impl MemberViews {
-    pub(super) fn watch(slots: &[NodeSlot], recorder: &Recorder) -> Self {
+    pub(super) fn watch(slots: &[NodeSlot], nat: NatLayout, recorder: &Recorder) -> Self {
         let changes = Arc::<Mutex<_>>::default();
         let mut watches = JoinSet::new();
         for slot in slots {
@@ -54,6 +55,7 @@ impl MemberViews {
             changes,
             indices: BTreeMap::new(),
             count: slots.len(),
+            nat,
             _watches: watches,
         }
     }
@@ -79,8 +81,8 @@ impl MemberViews {
             let (Some(node), Some(incident)) = (self.subject(change), change.declared) else {
                 continue;
             };
-            let mut begun = faults.iter().filter(|fault| fault.start_ms <= change.at_ms);
-            if !begun.any(|fault| separates(fault, change.observer, node)) {
+            let begun = faults.iter().filter(|fault| fault.start_ms <= change.at_ms);
+            if !self.is_justified(&Vec::from_iter(begun), change.observer, node) {
                 let first = FalseDetection {
                     at_ms: change.at_ms,
                     node,
@@ -99,6 +101,18 @@ impl MemberViews {
             }
         }
         incidents.into_values().collect()
+    }
+
+    /// Returns whether these faults are a reason for an observer to declare a node down.
+    ///
+    /// With NAT, a fault of other nodes may cut the only path. A relay that is only stopped is no reason: its kernel still forwards.
+    fn is_justified(&self, faults: &[&FaultReport], observer: usize, node: usize) -> bool {
+        let is_cut = |one, other| {
+            let mut faults = faults.iter();
+            faults.any(|fault| fault.kind.cuts(&fault.nodes, one, other))
+        };
+        faults.iter().any(|fault| separates(fault, observer, node))
+            || (!self.nat.is_empty() && !self.nat.has_path(self.count, [observer, node], is_cut))
     }
 
     /// Returns the time until all nodes without a fault of their own regarded all victims as down.
@@ -287,6 +301,23 @@ mod tests {
         assert_eq!(found(FaultKind::Loss { permille: 300 }), [(0, 2), (2, 1)]);
     }
 
+    #[test]
+    fn detection_behind_nat_is_justified_only_if_the_relay_is_cut_off() {
+        let partition = FaultKind::Partition {
+            direction: PartitionDirection::In,
+        };
+        let found = |kind, nat: &[i64]| {
+            let mut views = views(&[(2_000, 1, 2)]);
+            views.nat = NatLayout::new(nat.iter().copied(), false, 3, None).unwrap();
+            let mut faults = [FaultReport::begin(kind, vec![0], false, 1_000)];
+            views.evaluate(&mut faults).len()
+        };
+
+        assert_eq!(found(partition, &[2, 3]), 0);
+        assert_eq!(found(partition, &[3]), 1);
+        assert_eq!(found(FaultKind::Kill, &[2, 3]), 1);
+    }
+
     /// Returns the views of three nodes in which, at each time, an observer declares a node down.
     fn views(declarations: &[(u64, usize, u64)]) -> MemberViews {
         let changes = declarations
@@ -302,6 +333,7 @@ mod tests {
             changes: Arc::new(Mutex::new(changes.collect())),
             indices: (0..3).map(NodeId).zip(0..).collect(),
             count: 3,
+            nat: NatLayout::default(),
             _watches: JoinSet::new(),
         }
     }

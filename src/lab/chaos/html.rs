@@ -98,6 +98,7 @@ pub(super) fn render(report: &ChaosReport) -> String {
             "program of the nodes",
             report.program.as_ref().map(ToString::to_string),
         ),
+        ("topology", report.nat.describe()),
         ("settings", report.settings.clone()),
         ("machine", report.load.map(|load| load.to_string())),
     ];

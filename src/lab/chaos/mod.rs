@@ -55,6 +55,7 @@ use crate::{
     faults::{FaultLimits, Round, random::random_rounds, scenario},
     files::{self, TomlFile},
     local::{quote, settings::NodeSettings},
+    nat::NatLayout,
     signals::cancel_on_signals,
 };
 
@@ -66,6 +67,10 @@ const NEVER_LOGGED: [&str; 2] = ["panicked at", "ERROR"];
 pub struct ChaosOptions {
     /// Number of nodes to start on this machine.
     pub nodes: u8,
+    /// The numbers of those that are each behind a NAT of their own, from 1.
+    pub nat: Vec<u8>,
+    /// Whether these NATs choose a random port for each flow.
+    pub has_random_ports: bool,
     /// Use a running Compose cluster instead, optionally with the name of its project.
     pub compose: Option<Option<String>>,
     /// The program with which the nodes start, instead of this one.
@@ -115,7 +120,14 @@ pub async fn run(
         this: program,
     };
     let settings = args.config.as_deref().map(read_settings).transpose()?;
+    let nat = NatLayout::new(
+        args.nat.iter().copied().map(i64::from),
+        args.has_random_ports,
+        args.nodes.into(),
+        settings.as_ref(),
+    );
     let mut report = ChaosReport {
+        nat: nat.map_err(|error| LabError::Usage(format!("invalid --nat: {error}")))?,
         seed: args
             .seed
             .unwrap_or_else(|| rand::RngExt::random_range(&mut clock::entropy(), 0..1_000_000)),
@@ -225,6 +237,7 @@ async fn open_cluster(
         programs.first.clone(),
         args.nodes.into(),
         settings,
+        &report.nat,
     )
     .await
 }
@@ -263,9 +276,11 @@ async fn test(
         Some(rounds) => Box::new(rounds.into_iter()),
         None => rounds(args, limits, report.seed),
     };
+    let nat = report.nat.describe().map(|nat| format!(" ({nat})"));
     output.print_line(&format!(
-        "{} nodes, seed {}",
+        "{} nodes{}, seed {}",
         report.nodes.len(),
+        nat.unwrap_or_default(),
         report.seed
     ))?;
 
@@ -352,6 +367,12 @@ fn repeat(args: &ChaosOptions, project: Option<&str>, report: &ChaosReport) -> S
         None if args.compose.is_some() => "weft chaos --compose".to_owned(),
         None => format!("weft chaos --nodes {}", args.nodes),
     };
+    if !report.nat.is_empty() {
+        line += &format!(" --nat {}", report.nat.numbers());
+    }
+    if report.nat.has_random_ports {
+        line += " --random-ports";
+    }
     for (option, path) in [("program", &args.program), ("config", &args.config)] {
         line.extend(
             path.iter()

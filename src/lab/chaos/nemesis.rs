@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use anyhow::Context;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -146,6 +147,14 @@ impl<'a> Nemesis<'a> {
                 ));
             }
         }
+        if fault.kind == FaultKind::LoseDisk {
+            for node in nodes.extract_if(.., |node| self.next_public(*node).is_none()) {
+                let name = &self.cluster.slots[node].name;
+                weft_output::print_notice(&format!(
+                    "{name} keeps its disk: all other nodes are behind NAT, so a new node could not join"
+                ));
+            }
+        }
         if nodes.is_empty() {
             return Ok(false);
         }
@@ -204,11 +213,17 @@ impl<'a> Nemesis<'a> {
         *life += 1;
         self.recorder
             .keep(node, (Call::LoseNode, lost_at), CallResult::Done);
-        let through = (node + 1) % self.cluster.slots.len();
+        let through = self.next_public(node).context("no other node is public")?;
         let join = self
             .cluster
             .remove(node, self.before.ids[node], through)
             .await?;
         self.cluster.join(node, &join).await
+    }
+
+    /// Returns the node through which the replacement of a node joins.
+    fn next_public(&self, node: usize) -> Option<usize> {
+        let others = (node + 1..self.cluster.slots.len()).chain(0..node);
+        self.cluster.first_public(others)
     }
 }

@@ -10,6 +10,7 @@ use super::latency::CallLatency;
 use crate::{
     conditions::{MachineLoad, ProgramBuild},
     faults::FaultKind,
+    nat::{NatLayout, as_numbers},
 };
 
 /// The columns of [`FaultReport::cells`].
@@ -34,6 +35,8 @@ pub(super) struct ChaosReport {
     pub(super) program: Option<ProgramBuild>,
     /// The settings of `--config`.
     pub(super) settings: Option<String>,
+    #[serde(skip_serializing_if = "NatLayout::is_empty")]
+    pub(super) nat: NatLayout,
     pub(super) load: Option<MachineLoad>,
     /// Whether the cluster was healthy before the first fault, and whether any node has a log.
     #[serde(skip)]
@@ -353,8 +356,4 @@ fn seconds(millis: u64) -> String {
 
 fn as_number<S: Serializer>(node: &usize, serializer: S) -> Result<S::Ok, S::Error> {
     (node + 1).serialize(serializer)
-}
-
-fn as_numbers<S: Serializer>(nodes: &[usize], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(nodes.iter().map(|node| node + 1))
 }

@@ -73,7 +73,7 @@ impl<'a> ChaosRun<'a> {
         report.has_started = true;
         networks::remove_all(&cluster.slots).await?;
         *recorder = Recorder::begin();
-        let mut views = MemberViews::watch(&cluster.slots, recorder);
+        let mut views = MemberViews::watch(&cluster.slots, report.nat.clone(), recorder);
         views.learn(&state.ids);
         let mut traffic = PingTraffic::new(cluster.slots.len());
         let mut clients = None;

@@ -28,6 +28,7 @@ use self::recovery::until;
 use crate::{
     compose::containers::{NodeContainer, docker, log_since},
     local::{LocalCluster, StartMode, check_neighbour_limit, settings::NodeSettings},
+    nat::NatLayout,
 };
 
 /// Time limit for a daemon to start, to stop, or to be removed.
@@ -78,6 +79,7 @@ impl LabCluster {
         program: PathBuf,
         count: usize,
         settings: Option<&NodeSettings>,
+        nat: &NatLayout,
     ) -> anyhow::Result<Self> {
         check_neighbour_limit(count)?;
         let local = LocalCluster::new(program, count, "lan", false);
@@ -88,6 +90,7 @@ impl LabCluster {
                 .context("cannot write the settings")?;
         }
         local.connect().await?;
+        local.put_behind_nat(nat).await?;
         local.start_watchdog(this)?;
         local
             .mount_disks()
@@ -181,9 +184,18 @@ impl LabCluster {
         })
     }
 
+    /// Returns the first of some nodes that is not behind NAT. A new node can join only through such a node.
+    pub(crate) fn first_public(&self, nodes: impl IntoIterator<Item = usize>) -> Option<usize> {
+        nodes.into_iter().find(|node| match &self.backend {
+            ClusterBackend::Local(local) => local.nat().is_public(*node),
+            ClusterBackend::Compose(_) => true,
+        })
+    }
+
+    /// Returns the source address of a node's packets, as the other nodes see it.
     pub(crate) fn address(&self, node: usize) -> Ipv4Addr {
         match &self.backend {
-            ClusterBackend::Local(_) => LocalCluster::host_address(node),
+            ClusterBackend::Local(_) => LocalCluster::public_address(node),
             ClusterBackend::Compose(compose) => compose.containers[node].address,
         }
     }

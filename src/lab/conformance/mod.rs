@@ -28,7 +28,7 @@ use self::{
     plugin::{PluginCommand, SOCKET_WORD},
     rules::RuleOutcome,
 };
-use crate::{LabError, cluster::LabCluster, files, signals::cancel_on_signals};
+use crate::{LabError, cluster::LabCluster, files, nat::NatLayout, signals::cancel_on_signals};
 
 const NODES: usize = 3;
 
@@ -79,7 +79,14 @@ pub async fn run(
         isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))?;
         let stop = CancellationToken::new();
         let _signals = cancel_on_signals(&stop, "ending the check")?;
-        let mut cluster = LabCluster::local(&program, program.clone(), NODES, None).await?;
+        let mut cluster = LabCluster::local(
+            &program,
+            program.clone(),
+            NODES,
+            None,
+            &NatLayout::default(),
+        )
+        .await?;
         let report = stop
             .run_until_cancelled(Box::pin(check_rules(
                 output,

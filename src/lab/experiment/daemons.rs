@@ -39,8 +39,10 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let program = cell.program.as_deref().unwrap_or(this);
     if target == Target::Local {
+        let nat = cell.nat_layout();
+        let settings = Some(&cell.settings);
         let cluster =
-            LabCluster::local(this, program.to_owned(), cell.nodes, Some(&cell.settings)).await?;
+            LabCluster::local(this, program.to_owned(), cell.nodes, settings, &nat).await?;
         return run_in(cluster, cell, repetitions, keep, stop).await;
     }
     check_neighbour_limit(cell.nodes)?;

@@ -28,9 +28,11 @@ pub(super) struct Description {
 }
 
 #[derive(Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct ClusterTable {
     pub(super) nodes: Option<TomlValue>,
+    pub(super) nat: Option<TomlValue>,
+    pub(super) random_ports: Option<TomlValue>,
     pub(super) program: Option<TomlValue>,
     /// Each with its dotted key. They are read separately, because any key is allowed.
     #[serde(skip)]
@@ -92,6 +94,8 @@ impl Description {
     pub(super) fn set(&mut self, key: &str, value: TomlValue) -> Result<(), TomlError> {
         match key {
             "nodes" => self.cluster.nodes = Some(value),
+            "nat" => self.cluster.nat = Some(value),
+            "random-ports" => self.cluster.random_ports = Some(value),
             "program" => self.cluster.program = Some(value),
             "count" => self.workload.count = Some(value),
             "rate" => self.workload.rate = Some(value),

@@ -8,17 +8,20 @@ use weft_dataplane::LinkFault;
 
 use super::{
     Target,
-    description::{Description, SweptKey, WorkloadTable},
+    description::{ClusterTable, Description, SweptKey, WorkloadTable},
     simulated,
+    workloads::halves,
 };
 use crate::{
     Threshold,
     faults::{
-        FaultKind, FaultLimits, Victims,
+        FaultKind, FaultLimits, PartitionDirection, Victims,
+        injector::largest_side,
         scenario::{FaultTable, TomlValue, value},
     },
     files::{TomlError, TomlFile},
     local::settings::{NodeSettings, NodeSettingsError, show_value},
+    nat::NatLayout,
     units::parse_time,
 };
 
@@ -47,6 +50,10 @@ pub(super) struct Cell {
     /// The value of each swept key.
     pub(super) values: Vec<String>,
     pub(super) nodes: usize,
+    /// The indices of the nodes that are each behind a NAT of their own, in ascending order. Never the first node.
+    pub(super) nat: Vec<usize>,
+    /// Whether these NATs choose a random port for each flow.
+    pub(super) has_random_ports: bool,
     /// `None` for this program.
     pub(super) program: Option<PathBuf>,
     pub(super) settings: NodeSettings,
@@ -175,25 +182,75 @@ impl Cell {
             .fault
             .iter()
             .map(|fault| read_fault(fault, limits));
+        let settings = read_settings(&description.cluster.settings)?;
+        let nat = read_nat(&description.cluster, nodes, &settings, target)?;
         let mut cell = Self {
             values,
             nodes,
+            nat: nat.nodes,
+            has_random_ports: nat.has_random_ports,
             program: description
                 .cluster
                 .program
                 .as_ref()
                 .map(|program| file.program(program))
                 .transpose()?,
-            settings: read_settings(&description.cluster.settings)?,
+            settings,
             faults: faults.collect::<Result<_, _>>()?,
             workload,
             not_simulated: None,
         };
+        if let Some(given) = &description.cluster.nat
+            && let Some([one, other]) = cell.pair_without_path()
+        {
+            let message = format!(
+                "nodes {} and {} are measured together, but the faults or the workload leave them no common public node",
+                one + 1,
+                other + 1
+            );
+            return Err(TomlError::new(given.span(), message));
+        }
         match simulated::check(&description, &cell) {
             Err(error) if target == Target::Sim => return Err(error),
             checked => cell.not_simulated = checked.err(),
         }
         Ok(cell)
+    }
+
+    pub(super) fn nat_layout(&self) -> NatLayout {
+        NatLayout {
+            nodes: self.nat.clone(),
+            has_random_ports: self.has_random_ports,
+        }
+    }
+
+    /// Returns two nodes that must see each other during the measurement, and cannot because of NAT.
+    fn pair_without_path(&self) -> Option<[usize; 2]> {
+        let nat = self.nat_layout();
+        if nat.is_empty() {
+            return None;
+        }
+        // The first node is the leader of a new cluster.
+        let mut faults = self.faults_with_leader(0);
+        let measured = largest_side(self.nodes, &faults);
+        let mut groups = vec![&measured[..]];
+        if self.workload.kind == WorkloadKind::CatchUp {
+            let (first, second) = halves(&measured);
+            let direction = PartitionDirection::Both;
+            faults.push((FaultKind::Partition { direction }, second.to_vec()));
+            groups = vec![first, second];
+        }
+        let is_cut = |one, other| {
+            let mut faults = faults.iter();
+            faults.any(|(kind, victims)| kind.cuts(victims, one, other))
+        };
+        let mut pairs = groups.into_iter().flat_map(|group| {
+            let with_later = |(at, one): (usize, &usize)| {
+                Vec::from_iter(group[at + 1..].iter().map(|other| [*one, *other]))
+            };
+            group.iter().enumerate().flat_map(with_later)
+        });
+        pairs.find(|pair| !nat.has_path(self.nodes, *pair, is_cut))
     }
 
     /// Returns the faults with the indices of their nodes.
@@ -422,6 +479,41 @@ fn read_fault(table: &FaultTable, limits: FaultLimits) -> Result<(FaultKind, Vic
         )));
     }
     Ok((kind, table.victims(kind, limits.nodes)?))
+}
+
+fn read_nat(
+    cluster: &ClusterTable,
+    nodes: usize,
+    settings: &NodeSettings,
+    target: Target,
+) -> Result<NatLayout, TomlError> {
+    let has_random_ports = cluster.random_ports.as_ref().map_or(Ok(false), |given| {
+        let refused = |message| Err(TomlError::new(given.span(), message));
+        match given.get_ref().as_bool() {
+            Some(true) if cluster.nat.is_none() => {
+                refused("`random-ports` needs a line such as nat = [2, 3]")
+            }
+            Some(has_random_ports) => Ok(has_random_ports),
+            None => refused("`random-ports` must be true or false"),
+        }
+    })?;
+    let Some(given) = &cluster.nat else {
+        return Ok(NatLayout::default());
+    };
+    let refused = |message: &str| TomlError::new(given.span(), message);
+    let numbers: Option<Vec<i64>> = given
+        .get_ref()
+        .as_array()
+        .and_then(|list| list.iter().map(toml::Value::as_integer).collect());
+    let numbers =
+        numbers.ok_or_else(|| refused("`nat` must be a list of nodes, such as [2, 3]"))?;
+    if target == Target::Compose && !numbers.is_empty() {
+        return Err(refused(
+            "the Compose cluster cannot execute `nat`: its containers share one network",
+        ));
+    }
+    NatLayout::new(numbers, has_random_ports, nodes, Some(settings))
+        .map_err(|error| refused(&error.to_string()))
 }
 
 fn read_settings(settings: &[(String, TomlValue)]) -> Result<NodeSettings, TomlError> {

@@ -42,6 +42,9 @@ pub(super) struct CellResult {
     /// The value of each swept key.
     pub(super) values: Vec<String>,
     pub(super) nodes: usize,
+    /// Which of them are behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) nat: Option<String>,
     pub(super) workload: String,
     pub(super) faults: String,
     /// Whether the faults stop or divide nodes.
@@ -183,6 +186,7 @@ impl CellResult {
         Self {
             values: cell.values.clone(),
             nodes: cell.nodes,
+            nat: cell.nat_layout().describe(),
             workload: cell.workload.to_string(),
             faults: cell.describe_faults(),
             is_divided: cell.faults.iter().any(|(kind, _)| kind.is_detectable()),
@@ -276,11 +280,15 @@ impl CellResult {
     }
 
     /// Returns the conditions that must be equal for a comparison. The version is what a comparison is about, so it may differ.
-    fn parameters(&self, target: Target) -> [(&'static str, String); 7] {
+    fn parameters(&self, target: Target) -> [(&'static str, String); 8] {
         let unknown = || "unknown".to_owned();
         [
             ("the target", target.as_str().to_owned()),
             ("the number of nodes", self.nodes.to_string()),
+            (
+                "the topology",
+                self.nat.as_deref().unwrap_or("without NAT").to_owned(),
+            ),
             ("the workload", self.workload.clone()),
             ("the fault", self.faults.clone()),
             ("the setting", self.settings.clone()),

@@ -131,8 +131,12 @@ fn change(cell: &CellResult) -> Option<String> {
 
 /// Returns the conditions of a cell, without the load.
 pub(super) fn conditions(cell: &CellResult) -> [(&'static str, String); 5] {
+    let nat = cell.nat.as_ref().map(|nat| format!(" ({nat})"));
     [
-        ("nodes", cell.nodes.to_string()),
+        (
+            "nodes",
+            format!("{}{}", cell.nodes, nat.unwrap_or_default()),
+        ),
         ("workload", cell.workload.clone()),
         ("faults", cell.faults.clone()),
         ("settings", cell.settings.clone()),

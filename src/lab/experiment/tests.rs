@@ -49,6 +49,37 @@ fn error_names_the_line_and_the_key() {
             "[cluster]\nnodes = [3, 4]",
             "`nodes` must be a number from 3 to 200; a list belongs into [sweep]",
         ),
+        (Target::Local, "[cluster]\nnat = 3", "`nat` must be a list"),
+        (
+            Target::Local,
+            "[cluster]\nnat = [1]",
+            "node 1 cannot be behind NAT",
+        ),
+        (
+            Target::Local,
+            "[sweep]\nnat = [[], [6]]",
+            "there is no node 6",
+        ),
+        (
+            Target::Local,
+            "[cluster]\nrandom-ports = true",
+            "`random-ports` needs a line",
+        ),
+        (
+            Target::Local,
+            "[cluster]\nnat = [2]\nsettings.dataplane = 'none'",
+            "nodes behind NAT need the kernel data plane",
+        ),
+        (
+            Target::Local,
+            "[cluster]\nnat = [4, 5]\n[workload]\ntype = 'catch-up'",
+            "nodes 4 and 5 are measured together",
+        ),
+        (
+            Target::Compose,
+            "[cluster]\nnat = [2]",
+            "the Compose cluster cannot execute `nat`",
+        ),
         (Target::Local, "[sweep]\nnodes = 3", "`nodes` needs a list"),
         (
             Target::Local,

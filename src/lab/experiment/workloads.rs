@@ -214,8 +214,11 @@ impl<'a> DaemonWorkload<'a> {
     async fn join(&mut self) -> anyhow::Result<Vec<Arrival>> {
         let (new, observers) = self.last_and_others();
         let id = self.client(new).status().await?.node;
+        let through = self.cluster.first_public(observers.iter().copied());
+        let through =
+            through.context("the faults leave no public node through which a node can join")?;
         self.cluster.kill(&[new]).await?;
-        let mode = self.cluster.remove(new, id, observers[0]).await?;
+        let mode = self.cluster.remove(new, id, through).await?;
         self.until_connected(&observers).await?;
         sleep(REST).await;
         let watches = self.watch_members(&observers).await?;

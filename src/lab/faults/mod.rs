@@ -122,6 +122,13 @@ impl FaultKind {
         self.stops_nodes() || matches!(self, Self::Partition { .. })
     }
 
+    /// Returns whether the fault of these victims drops all packets between two nodes, in at least one direction.
+    pub(crate) fn cuts(self, victims: &[usize], one: usize, other: usize) -> bool {
+        let [one, other] = [one, other].map(|node| victims.contains(&node));
+        matches!(self, Self::Partition { .. } | Self::Link)
+            && (self.affects(one, other) || self.affects(other, one))
+    }
+
     /// Returns whether the fault affects a packet, given whether its sender and its receiver are victims.
     pub(crate) fn affects(self, sender: bool, receiver: bool) -> bool {
         match self {

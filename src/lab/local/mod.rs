@@ -4,6 +4,7 @@
 mod disks;
 mod isolation;
 pub mod launcher;
+mod routers;
 pub(crate) mod settings;
 pub mod watchdog;
 
@@ -38,6 +39,7 @@ use self::{
     settings::NodeSettings,
     watchdog::Watchdog,
 };
+use crate::nat::NatLayout;
 
 /// Where each node answers DNS queries, in its own network namespace.
 pub(crate) const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 53);
@@ -120,6 +122,7 @@ pub struct LocalCluster {
     keep: bool,
     /// The network namespace of each node; empty if the nodes run in that of this process.
     hosts: Vec<VirtualHost>,
+    nat: NatLayout,
     watchdog: Option<Watchdog>,
 }
 
@@ -150,6 +153,7 @@ impl LocalCluster {
             profile: profile.to_owned(),
             keep,
             hosts: Vec::new(),
+            nat: NatLayout::default(),
             watchdog: None,
         })
     }
@@ -228,10 +232,10 @@ impl LocalCluster {
     /// Starts a node.
     pub async fn start(&mut self, index: usize, start: &StartMode) -> Result<(), LocalError> {
         let host = self.hosts.get(index);
-        let (network, port, dataplane) = match host {
-            Some(_) if self.has_dataplane => (UNDERLAY, 9338, "kernel"),
-            Some(_) => (UNDERLAY, 9338, "none"),
-            None => (LOOPBACK, 0, "none"),
+        let (own, port, dataplane) = match host {
+            Some(_) if self.has_dataplane => (self.own_address(index), 9338, "kernel"),
+            Some(_) => (self.own_address(index), 9338, "none"),
+            None => (address(LOOPBACK, index), 0, "none"),
         };
         let node = &mut self.nodes[index];
         let failed = |source| LocalError::System {
@@ -246,7 +250,7 @@ impl LocalCluster {
             files: &node.files,
             profile: &self.profile,
             dataplane,
-            listen: Some((address(network, index), port).into()),
+            listen: Some((own, port).into()),
         };
         arguments.add_to(&mut command);
         command.args(["--docker", "off"]);
@@ -350,8 +354,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Returns the address of a node in its network namespace.
-    pub(crate) fn host_address(index: usize) -> Ipv4Addr {
+    /// Returns the address of a node on the bridge. Behind NAT, it is that of its router.
+    pub(crate) fn public_address(index: usize) -> Ipv4Addr {
         address(UNDERLAY, index)
     }
 
