@@ -42,7 +42,12 @@ impl Capture {
         let mut process = command.kill_on_drop(true).spawn()?;
         let mut line = String::new();
         let errors = process.stderr.as_mut().context("no standard error")?;
-        BufReader::new(errors).read_line(&mut line).await?;
+        let mut errors = BufReader::new(errors);
+        errors.read_line(&mut line).await?;
+        if line.contains("data link type") {
+            // The interface `any` has this further line.
+            errors.read_line(&mut line).await?;
+        }
         ensure!(line.contains("listening"), "cannot capture packets: {line}");
         Ok(Self { process, file })
     }

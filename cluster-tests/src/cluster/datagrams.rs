@@ -135,6 +135,26 @@ impl Origin {
         self.send(to, &[&decoy.encode()?, &plain])
     }
 
+    /// Sends an IPv4 datagram from a port that may be in use. The capability `NET_RAW` is enough for that.
+    pub fn send_from_port(&self, port: u16, to: SocketAddr, payload: &[u8]) -> anyhow::Result<()> {
+        let raw = self.open(move || {
+            let family = AddressFamily::Inet;
+            let flags = SockFlag::SOCK_CLOEXEC;
+            let raw = UdpSocket::from(socket(family, SockType::Raw, flags, SockProtocol::Udp)?);
+            raw.connect(to).map(|()| raw)
+        })?;
+        let (IpAddr::V4(source), IpAddr::V4(target)) = (raw.local_addr()?.ip(), to.ip()) else {
+            anyhow::bail!("expected IPv4 addresses");
+        };
+        let mut datagram = udp(to.port(), payload)?;
+        datagram[..2].copy_from_slice(&port.to_be_bytes());
+        let addresses = [source.octets(), target.octets()].concat();
+        let sum = checksum(&[&addresses[..], &datagram[4..6], &[0, UDP], &datagram].concat());
+        datagram[6..UDP_HEADER].copy_from_slice(&sum);
+        raw.send(&datagram)?;
+        Ok(())
+    }
+
     /// Sends an IPv6 datagram from [`Self::source`] in two fragments, of which the first ends with the UDP header.
     pub fn send_split(&self, to: SocketAddr, payload: &[u8]) -> anyhow::Result<()> {
         let (Some(IpAddr::V6(source)), IpAddr::V6(target)) = (self.source, to.ip()) else {

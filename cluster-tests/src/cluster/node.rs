@@ -30,13 +30,16 @@ use super::{
 /// Time limit of API calls: longer than a cluster without a leader needs to return an error.
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// The files next to the control socket that outlive the daemon, but not a reboot.
-const VOLATILE: [&str; 5] = [
+const VOLATILE: [&str; 6] = [
     "dns-networks",
     "dns.sock",
     "entries",
     "wireguard.keys",
+    "wireguard.paths",
     "wireguard.sock",
 ];
+/// The port of a node without the setting `listen`.
+const DEFAULT_PORT: u16 = 9338;
 /// Number of log lines that are shown when a test fails.
 const TAIL: usize = 40;
 
@@ -56,6 +59,8 @@ pub struct Node {
     program: PathBuf,
     files: NodeFiles,
     listen: SocketAddr,
+    /// Whether `weft up` gets no `--listen`.
+    listens_by_default: bool,
     profile: &'static str,
     client: Client,
     /// The network namespace of the node, if it is not that of this process.
@@ -84,6 +89,7 @@ impl Node {
             name,
             program: program.to_owned(),
             listen: (address, 0).into(),
+            listens_by_default: false,
             profile,
             client: Client::new(files.socket()).with_deadline(CALL_MAX),
             files,
@@ -214,6 +220,12 @@ impl Node {
         self.listen = address;
     }
 
+    /// Omits the listen address from the next start. The node needs a host of its own.
+    pub fn listen_by_default(&mut self) {
+        self.listens_by_default = true;
+        self.listen.set_port(DEFAULT_PORT);
+    }
+
     /// Returns the process id, if it runs.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(NodeProcess::pid)
@@ -259,7 +271,7 @@ impl Node {
             files: &self.files,
             profile: self.profile,
             dataplane: self.dataplane,
-            listen: Some(self.listen),
+            listen: (!self.listens_by_default).then_some(self.listen),
         };
         arguments.add_to(&mut command);
         command.arg("--plugin-dir").arg(self.plugin_dir());

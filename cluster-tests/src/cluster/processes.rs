@@ -227,13 +227,23 @@ impl Cluster {
 
     /// Starts an added node that joins through `seed`.
     pub async fn join_at(&mut self, at: usize, seed: usize) -> anyhow::Result<()> {
-        let token = self.nodes[seed].client().token().await?.token;
-        let mut up = self.nodes[at].up();
-        up.args(["--join", &self.nodes[seed].address().to_string()])
-            .env("WEFT_TOKEN", token);
-        self.nodes[at].start_as(up)?;
+        self.begin_join(at, seed).await?;
         self.nodes[at].until_ready().await?;
         Ok(())
+    }
+
+    /// As [`Self::join_at`], without waiting for the result.
+    pub async fn begin_join(&mut self, at: usize, seed: usize) -> anyhow::Result<()> {
+        let token = self.nodes[seed].client().token().await?.token;
+        let mut address = self.nodes[seed].address();
+        let underlay = self.underlay.as_ref();
+        if let Some(public) = underlay.and_then(|underlay| underlay.remote_address(seed, at)) {
+            address.set_ip(public);
+        }
+        let mut up = self.nodes[at].up();
+        up.args(["--join", &address.to_string()])
+            .env("WEFT_TOKEN", token);
+        self.nodes[at].start_as(up)
     }
 
     /// Adds a node without starting it, and returns its index.

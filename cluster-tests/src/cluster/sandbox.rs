@@ -49,6 +49,11 @@ impl Sandbox {
         })
     }
 
+    /// Returns its namespace and its address.
+    pub fn endpoint(&self) -> &LoadEndpoint {
+        &self.endpoint
+    }
+
     /// Removes the namespace without a call to the daemon, as when a container ends.
     pub fn remove_namespace(&mut self) {
         self.namespace = None;

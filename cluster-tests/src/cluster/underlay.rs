@@ -1,4 +1,4 @@
-//! Hosts and sandboxes on this machine: network namespaces, with a bridge between the hosts.
+//! Hosts and sandboxes on this machine: network namespaces, with a bridge or with routers between the hosts.
 //!
 //! Needs root, `ip` and `nsenter`. A thread enters a namespace only to open a socket, which then stays in it.
 
@@ -17,6 +17,8 @@ use nix::{
     unistd::{Pid, geteuid},
 };
 use tokio::net::UdpSocket;
+
+use super::{Site, SiteNetwork};
 
 /// Number of namespaces that this process has created.
 static MADE: AtomicU32 = AtomicU32::new(0);
@@ -50,6 +52,11 @@ impl Namespace {
         ip(&all)
     }
 
+    /// Runs a shell script in the namespace, up to its first error.
+    pub fn shell(&self, script: &str) -> anyhow::Result<String> {
+        inside(&self.path(), &["sh", "-ec", script])
+    }
+
     /// Kills the processes in the namespace.
     pub(super) fn kill_processes(&self) -> anyhow::Result<()> {
         for pid in ip(&["netns", "pids", &self.name])?.lines() {
@@ -78,6 +85,9 @@ pub struct Underlay {
     hosts: Vec<Namespace>,
     bridge: Namespace,
     is_v6: bool,
+    sites: Vec<SiteNetwork>,
+    /// The index of each host's site, and the host's address there. Empty if the hosts are on the bridge.
+    places: Vec<(usize, IpAddr)>,
 }
 
 impl Underlay {
@@ -89,6 +99,22 @@ impl Underlay {
     /// As [`Self::create`], over IPv6.
     pub fn create_v6(count: u8) -> anyhow::Result<Self> {
         Self::join(count, true)
+    }
+
+    /// Creates the hosts of these sites, in their order. The bridge connects the providers of the sites.
+    pub fn with_sites(sites: &[Site]) -> anyhow::Result<Self> {
+        let mut underlay = Self::create(sites.len().try_into()?)?;
+        let addresses: Vec<IpAddr> = (0..sites.len()).map(|at| underlay.address(at)).collect();
+        let providers = std::mem::take(&mut underlay.hosts);
+        for ((number, site), provider) in (0..).zip(sites).zip(providers) {
+            let (network, hosts) = SiteNetwork::create(site, number, provider, &addresses)?;
+            underlay.sites.push(network);
+            for (host, address) in hosts {
+                underlay.hosts.push(host);
+                underlay.places.push((number.into(), address));
+            }
+        }
+        Ok(underlay)
     }
 
     fn join(count: u8, is_v6: bool) -> anyhow::Result<Self> {
@@ -117,6 +143,8 @@ impl Underlay {
             hosts,
             bridge,
             is_v6,
+            sites: Vec::new(),
+            places: Vec::new(),
         })
     }
 
@@ -137,8 +165,23 @@ impl Underlay {
         &self.hosts[at]
     }
 
+    /// Returns the site of a host, if there are sites.
+    pub fn site(&self, host: usize) -> Option<&SiteNetwork> {
+        self.places.get(host).map(|(site, _)| &self.sites[*site])
+    }
+
+    /// Returns the public address of a host, if the other host is in another site.
+    pub(super) fn remote_address(&self, host: usize, other: usize) -> Option<IpAddr> {
+        let (site, _) = self.places.get(host)?;
+        let (other_site, _) = self.places.get(other)?;
+        (site != other_site).then(|| self.sites[*site].public_address())
+    }
+
     /// Returns a host's address.
     pub fn address(&self, at: usize) -> IpAddr {
+        if let Some((_, address)) = self.places.get(at) {
+            return *address;
+        }
         address(
             u8::try_from(at).expect("there are fewer than 256 hosts"),
             self.is_v6,

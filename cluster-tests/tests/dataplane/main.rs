@@ -14,6 +14,7 @@ mod host_server;
 mod hosts;
 mod names;
 mod namespace;
+mod nat;
 mod plugins;
 mod policy;
 mod port_process;

@@ -1,0 +1,101 @@
+//! Clusters in several sites, and the paths between their nodes.
+
+use anyhow::Context;
+use serde_json::Value;
+
+use super::{Cluster, Namespace, Node, Observation, Site, SiteNetwork, Underlay, until};
+
+impl Cluster {
+    /// Starts nodes with the default listen address on the first hosts of these sites. All join through the first one.
+    pub async fn start_in(program: &str, sites: &[Site], count: usize) -> anyhow::Result<Self> {
+        let mut cluster = Self::empty_on(program, Underlay::with_sites(sites)?)?;
+        for at in 0..count {
+            cluster.add()?;
+            cluster[at].listen_by_default();
+            match at {
+                0 => cluster.init_at(at).await?,
+                _ => cluster.join_at(at, 0).await?,
+            }
+        }
+        cluster.until_members(count).await?;
+        cluster.until_leader().await?;
+        Ok(cluster)
+    }
+
+    /// Starts an added node with only the token, and runs `weft node add` for it on a member.
+    pub async fn invite(&mut self, at: usize, member: usize) -> anyhow::Result<()> {
+        let token = self[member].client().token().await?.token;
+        let mut up = self[at].up();
+        up.env("WEFT_TOKEN", token);
+        self[at].start_as(up)?;
+        let port = self[at].address().port();
+        until("the new node listens", async || {
+            let listed = self.host(at)?.shell(&format!("ss -Hltn sport {port}"))?;
+            Ok(Observation::when(!listed.is_empty(), String::new))
+        })
+        .await?;
+        let add = format!("node add {}", self.site(at)?.public_address());
+        self[member].run_line(&add).await?.done()?;
+        self[at].until_ready().await.map(drop)
+    }
+
+    /// Returns a host.
+    pub fn host(&self, at: usize) -> anyhow::Result<&Namespace> {
+        Ok(self.underlay()?.host(at))
+    }
+
+    /// Returns the site of a host.
+    pub fn site(&self, at: usize) -> anyhow::Result<&SiteNetwork> {
+        self.underlay()?.site(at).context("the host has no site")
+    }
+
+    /// Waits until the paths of two nodes to each other begin with this text. See [`Node::path_to`].
+    pub async fn until_path(&self, one: usize, other: usize, path: &str) -> anyhow::Result<()> {
+        let what = format!("{} to {}: {path}", self[one].name(), self[other].name());
+        until(&what, async || {
+            let paths = [
+                self[one].path_to(&self[other]).await?,
+                self[other].path_to(&self[one]).await?,
+            ];
+            let is_found = paths.iter().all(|found| found.starts_with(path));
+            Ok(Observation::when(is_found, || format!("{paths:?}")))
+        })
+        .await
+    }
+
+    /// Returns the index of the relay through which a node sends to another one.
+    pub async fn relay(&self, from: usize, to: usize) -> anyhow::Result<Option<usize>> {
+        let path = self[from].path_to(&self[to]).await?;
+        let mut running = self.running().into_iter();
+        Ok(running.find(|at| path.strip_prefix("relayed by ") == Some(self[*at].name())))
+    }
+
+    /// Returns how often the daemons of these nodes were declared down since their start, and have joined again.
+    pub async fn rejoins(&self, nodes: &[usize]) -> anyhow::Result<u64> {
+        let mut sum = 0;
+        for node in nodes.iter().map(|at| &self[*at]) {
+            let own = node.member(node).await?;
+            sum += own["rejoin"].as_u64().context("no rejoin count")?;
+        }
+        Ok(sum)
+    }
+}
+
+impl Node {
+    /// Returns `direct`, `tunnel`, `punched`, `missing`, or `relayed by` and a name.
+    pub async fn path_to(&self, other: &Self) -> anyhow::Result<String> {
+        let member = self.member(other).await?;
+        let path = member["path"].as_str().context("no path")?;
+        Ok(match member["relay"].as_str() {
+            Some(relay) => format!("{path} by {relay}"),
+            None => path.to_owned(),
+        })
+    }
+
+    async fn member(&self, other: &Self) -> anyhow::Result<Value> {
+        let members: Vec<Value> = self.run_line("--json members").await?.json()?;
+        let mut members = members.into_iter();
+        let found = members.find(|member| member["name"] == other.name());
+        found.with_context(|| format!("{} does not list {}", self.name(), other.name()))
+    }
+}

@@ -1,0 +1,150 @@
+//! The functions of Weft between two hosts that need a relay.
+
+use anyhow::ensure;
+use cluster_tests::cluster::{Cluster, Observation, Sandbox, until};
+
+use super::{
+    HOME, OFFICE, OUTSIDER, RELAY, connect_homes, start_relayed, until_healthy, until_printed,
+};
+use crate::{
+    Traffic,
+    encryption::{tcp_connection, transfer},
+    servers::{Backend, addresses, connect, echo, failure, set_labels, until_served_by, weft},
+};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn diagnosis_service_published_port_and_policy_work() -> anyhow::Result<()> {
+    let cluster = start_relayed().await?;
+    let (_home, office) = connect_homes(&cluster).await?;
+    let backend = Backend::start(&cluster[HOME], "backend").await?;
+    let create = "service create app web --publish 8080:80";
+    let service = (addresses(&weft(&cluster[RELAY], create).await?)?[0], 80);
+    let published = (cluster.site(RELAY)?.public_address(), 8080);
+    let outsider = cluster.host(OUTSIDER)?;
+
+    until_served_by(&office.sandbox, service, &["backend"]).await?;
+    until_served_by(outsider, published, &["backend"]).await?;
+    let (greeting, stream) = connect(outsider, published)?;
+    assert_eq!(greeting.client, cluster.site(OUTSIDER)?.public_address());
+    echo(&stream, 2 << 20)?;
+    check_diagnosis(&cluster).await?;
+
+    let permission = [("weft.allow", "office:80")];
+    set_labels(&cluster[HOME], "app", "backend", &permission).await?;
+    let stranger = crate::join(&cluster, OFFICE, "app", "stranger").await?;
+    let target = (backend.addresses[0], 80);
+    until_served_by(&stranger.sandbox, target, &["backend"]).await?;
+    weft(&cluster[RELAY], "network update app -o weft.policy=enforce").await?;
+
+    until_served_by(&office.sandbox, target, &["backend"]).await?;
+    ensure!(failure(&stranger.sandbox, target)?.is_some());
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn absent_daemons_and_key_rotation_lose_no_packets() -> anyhow::Result<()> {
+    let mut cluster = start_relayed().await?;
+    let (home, office) = connect_homes(&cluster).await?;
+    let traffic = Traffic::start(&home, &office)?;
+
+    for at in [RELAY, HOME] {
+        cluster[at].kill().await?;
+        cluster.until_members(2).await?;
+        cluster[at].start()?;
+        cluster[at].until_ready().await?;
+        cluster.until_members(3).await?;
+        cluster.until_leader().await?;
+    }
+    rotate_keys(&cluster).await?;
+    until_healthy(&cluster).await?;
+
+    traffic.end().await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn host_that_was_off_during_key_rotations_returns() -> anyhow::Result<()> {
+    let mut cluster = start_relayed().await?;
+    crate::servers::create_network(&cluster, "").await?;
+    let office = Sandbox::join(&cluster[OFFICE], "app", "office").await?;
+    cluster.power_off(HOME).await?;
+    cluster.until_members(2).await?;
+    cluster.create_network(RELAY, "later").await?;
+
+    for _ in 0..2 {
+        rotate_keys(&cluster).await?;
+    }
+    cluster[HOME].start()?;
+    cluster[HOME].until_ready().await?;
+
+    cluster.until_members(3).await?;
+    until_healthy(&cluster).await?;
+    let home = Sandbox::join(&cluster[HOME], "app", "home").await?;
+    until("the containers are connected", async || {
+        Ok(Observation::Satisfied(home.check(&office).await?))
+    })
+    .await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn flushed_rules_are_restored_and_a_small_uplink_carries_tcp() -> anyhow::Result<()> {
+    let cluster = start_relayed().await?;
+    let (home, office) = connect_homes(&cluster).await?;
+
+    for at in [RELAY, HOME, OFFICE] {
+        let host = cluster.host(at)?;
+        host.shell("nft flush ruleset")?;
+        until("the rules are restored", async || {
+            let listed = host.shell("nft list table ip weft-paths")?;
+            Ok(Observation::Satisfied(listed))
+        })
+        .await?;
+        home.until_reaches(&office).await?;
+    }
+    // As with PPPoE.
+    cluster.site(HOME)?.set_uplink_mtu(1_492)?;
+
+    for (from, to) in [(&home, &office), (&office, &home)] {
+        transfer(&mut tcp_connection(from, to).await?).await?;
+    }
+    until_healthy(&cluster).await?;
+    cluster.end().await
+}
+
+async fn check_diagnosis(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.until_path(RELAY, HOME, "tunnel").await?;
+    for (text, end) in [("PATH", "PATH"), ("n3", "via n1"), ("tunnel", "tunnel")] {
+        let line = until_printed(cluster, HOME, "members", text).await?;
+        ensure!(line.trim_end().ends_with(end), "{line}");
+    }
+    let trace = "trace office backend --port 80";
+    until_printed(cluster, OFFICE, trace, "relayed by n1").await?;
+    let public = cluster.site(HOME)?.public_address().to_string();
+    let line = until_printed(cluster, HOME, "doctor", "public address").await?;
+    ensure!(line.contains(&public) && line.contains("ports"), "{line}");
+    let diagnosis = weft(&cluster[HOME], "doctor").await?;
+    assert_eq!(diagnosis["nat"]["public_address"], public);
+    until_printed(cluster, RELAY, "status --all --check", "").await?;
+    Ok(())
+}
+
+/// Waits until all running nodes have new WireGuard keys.
+async fn rotate_keys(cluster: &Cluster) -> anyhow::Result<()> {
+    let keys = |at: usize| std::fs::read(cluster[at].namespaces().with_file_name("wireguard.keys"));
+    let running = cluster.running();
+    let before = running.iter().map(|at| keys(*at));
+    let before = before.collect::<Result<Vec<_>, _>>()?;
+    weft(&cluster[RELAY], "keys rotate --retire").await?;
+    for (at, before) in running.into_iter().zip(before) {
+        until("the node has new keys", async || {
+            Ok(Observation::when(keys(at)? != before, String::new))
+        })
+        .await?;
+    }
+    Ok(())
+}
