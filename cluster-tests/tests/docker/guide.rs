@@ -16,7 +16,7 @@ const PAGE: &str = include_str!("../../../docs/three-servers.md");
 const PREPARE: &str = r#"
 mkdir -p etc work; mount -t overlay etc -o "lowerdir=/etc,upperdir=$PWD/etc,workdir=$PWD/work" /etc
 mount --bind resolv.conf /etc/resolv.conf; touch /etc/weft.toml
-printf '#!/bin/sh\nsetsid weft up --config /etc/weft.toml >>/var/log/weft.log 2>&1 </dev/null &\nuntil weft status; do sleep 1; done >/dev/null 2>&1\n' >bin/systemctl
+printf '#!/bin/sh\nsetsid weft up --config /etc/weft.toml >>/var/log/weft.log 2>&1 </dev/null &\ncase "$*" in *--no-block*) exit; esac\nuntil weft status; do sleep 1; done >/dev/null 2>&1\n' >bin/systemctl
 printf '#!/bin/sh\ndocker ps -q | xargs docker stop\n' >bin/reboot
 chmod +x bin/systemctl bin/reboot"#;
 /// The test has no registry. `redis-check-rdb` is the server under another name.
@@ -134,13 +134,17 @@ async fn follow_guide(engines: &mut Engines) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn prepare(host: &EngineHost) -> anyhow::Result<()> {
+pub(super) async fn prepare(host: &EngineHost) -> anyhow::Result<()> {
     host.use_default_paths().await?;
     host.shell(PREPARE, &[]).await.map(drop)
 }
 
 /// Version 1 of Compose has another name, and cannot wait.
-async fn run(host: &EngineHost, block: &str, variables: &[(&str, &str)]) -> anyhow::Result<String> {
+pub(super) async fn run(
+    host: &EngineHost,
+    block: &str,
+    variables: &[(&str, &str)],
+) -> anyhow::Result<String> {
     let compose = r#"export no_proxy='*'
     if ! docker compose version >/dev/null 2>&1; then docker() {
         [ "$1" = compose ] || { command docker "$@"; return; }

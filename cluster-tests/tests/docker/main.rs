@@ -11,6 +11,7 @@ mod families;
 mod generated;
 mod gone;
 mod guide;
+mod home_guide;
 mod images;
 mod instructions;
 mod isolation;
