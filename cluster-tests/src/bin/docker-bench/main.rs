@@ -22,6 +22,7 @@ mod gone;
 mod joins;
 mod manual_vxlan;
 mod memory;
+mod nat;
 mod net;
 mod policy;
 mod probe;
@@ -51,7 +52,8 @@ struct Args {
     /// Number of containers that are created and removed for each system, or of networks in the row `creation`
     #[arg(long, default_value_t = 10)]
     rounds: usize,
-    /// Number of times that a host is disconnected and connected again, or that an endpoint ends in the row `away`
+    /// Number of times that a host is disconnected and connected again, that an endpoint ends in the row `away`, or of
+    /// clusters in the row `nat`
     #[arg(long, default_value_t = 5)]
     cuts: usize,
     /// Time for which daemons are away in the row `away`
@@ -150,6 +152,8 @@ async fn main() -> anyhow::Result<()> {
             queries::measure(&program(&args).await?, args.queries, &mut report).await?;
         } else if row == Row::Policy {
             policy::measure(&program(&args).await?, &args, &mut report).await?;
+        } else if row == Row::Nat {
+            nat::measure(&program(&args).await?, &args, &mut report).await?;
         } else if row == Row::Creation {
             creation::measure(&program(&args).await?, &args, &mut report).await?;
         } else {
@@ -184,7 +188,13 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::ManyServices => {
                 services::many::measure(engines.hosts(), args.services, report).await?;
             }
-            Row::Away | Row::Ports | Row::Queries | Row::Policy | Row::Creation | Row::Entries => {}
+            Row::Away
+            | Row::Ports
+            | Row::Queries
+            | Row::Policy
+            | Row::Nat
+            | Row::Creation
+            | Row::Entries => {}
         }
     }
     engines.end()

@@ -44,6 +44,8 @@ pub(crate) enum Row {
     Queries,
     /// The cost of a network policy, and the first packets of new containers
     Policy,
+    /// Hosts behind NAT: the join, relays and direct paths
+    Nat,
     /// Many hosts create a network with the same name at the same time
     Creation,
     /// Adding entries to the kernel
@@ -51,7 +53,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 19] = [
+    pub(crate) const ALL: [Self; 20] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -69,6 +71,7 @@ impl Row {
         Self::Ports,
         Self::Queries,
         Self::Policy,
+        Self::Nat,
         Self::Creation,
         Self::Entries,
     ];
@@ -80,6 +83,7 @@ impl Row {
             Self::Ports,
             Self::Queries,
             Self::Policy,
+            Self::Nat,
             Self::Creation,
             Self::Entries,
         ]
