@@ -64,8 +64,6 @@ async fn relay_forwards_only_ciphertext_of_the_pair() -> anyhow::Result<()> {
     for row in rows()? {
         if row.is_daemon_away {
             cluster[NODE].kill().await?;
-            // The flows of the daemon expire, so masquerading can use their ports.
-            cluster.host(NODE)?.shell("conntrack --flush")?;
         }
         faults.extend(check(&cluster, &container, &ports, &row).await?);
     }
@@ -92,6 +90,10 @@ async fn check(
     let mut cells: Vec<_> = (0_u32..).zip(&row.cells).collect();
     cells.sort_by_key(|(_, (_, is_forwarded))| *is_forwarded);
     for &(number, (sender, _)) in &cells {
+        if row.is_daemon_away {
+            // The flows of the daemon expire, so each sender finds their ports free.
+            cluster.host(NODE)?.shell("conntrack --flush")?;
+        }
         target.shell(&format!(
             "nft add counter ip watch c{number}
             nft add rule ip watch arrived meta l4proto udp @th,96,32 {MARK} @th,128,32 {number} counter name c{number}"
