@@ -13,7 +13,10 @@ use weft_core::{
     node::Node,
     watch::WatchFilter,
 };
-use weft_sim::{Links, Observer, Simulation, SimulationSettings, SyncedCluster, TrafficCounters};
+use weft_sim::{
+    Links, NatTopology, Observer, PortChoice, Simulation, SimulationSettings, SyncedCluster,
+    TrafficCounters,
+};
 
 use super::{
     daemons::WARM_UP,
@@ -192,6 +195,9 @@ impl<'a> SimulatedCell<'a> {
         };
         let mut world = cluster.world(seed, FirstSightings::default());
         world.set_direct_up_to(cell.settings.gossip.direct_up_to());
+        if !cell.nat.is_empty() {
+            put_behind_nat(&mut world, cell)?;
+        }
         let faults = cell.faults_with_leader(0);
         for (kind, nodes) in &faults {
             begin(&mut world, *kind, nodes);
@@ -421,6 +427,33 @@ impl<'a> SimulatedCell<'a> {
     fn sent(&self) -> u64 {
         TrafficCounters::of(&self.world).bytes
     }
+}
+
+/// Gives each node of [`Cell::nat`] a router, and waits until all pairs have a path.
+fn put_behind_nat(world: &mut Simulation<FirstSightings>, cell: &Cell) -> anyhow::Result<()> {
+    let ports = if cell.has_random_ports {
+        PortChoice::Random
+    } else {
+        PortChoice::Kept
+    };
+    let mut topology = NatTopology::default();
+    for node in &cell.nat {
+        let router = topology.add_router(None, ports);
+        topology.place(*node, router);
+    }
+    world.enable_nat(topology);
+    let connected = world.run_until(REST, RECOVERED_WITHIN, |world| {
+        (cell.nat.iter()).all(|node| {
+            let mut others = (0..cell.nodes).filter(|other| other != node);
+            is_ready(world, *node, cell.nodes)
+                && others.all(|other| world.is_connected(*node, other))
+        })
+    });
+    ensure!(
+        connected.is_some(),
+        "the simulated nodes behind NAT have no path to all others"
+    );
+    Ok(())
 }
 
 fn is_ready(world: &Simulation<FirstSightings>, node: usize, members: usize) -> bool {
