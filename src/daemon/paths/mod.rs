@@ -21,7 +21,7 @@ use weft_core::{
     paths::{PathPlan, PathSettings},
 };
 use weft_dataplane::{PathPorts, PathRules};
-use weft_driver::{Encryption, Overlay};
+use weft_driver::Overlay;
 use weft_transport::{Handle, Stopped, host_address::is_own, listen_in_tunnels};
 
 use crate::{
@@ -82,7 +82,7 @@ impl PathKeeper {
         };
         let plan = handle.enable_paths(settings, earlier).await?;
         // Before the driver compares the peers, and would remove these.
-        encryption.set_tunnels(plan.tunnels).await;
+        overlay.set_tunnels(plan.tunnels).await;
         let ports = PathPorts {
             gossip: listening.port(),
             wireguard: config.wireguard_port,
@@ -104,9 +104,7 @@ impl PathKeeper {
         reachability: PeerReachability,
         serve: impl FnOnce(TcpListener) -> io::Result<()>,
     ) -> Result<Infallible, Stopped> {
-        let overlay = self.overlay.clone();
-        let encryption = overlay.encryption().ok_or(Stopped)?;
-        let mut keys = encryption.own_record();
+        let mut keys = self.overlay.encryption().ok_or(Stopped)?.own_record();
         keys.mark_changed();
         let mut plans = self.handle.path_plan();
         let mut serve = Some(serve);
@@ -123,12 +121,8 @@ impl PathKeeper {
                     failure.map(|error| format!("cannot listen inside the tunnels: {error}")),
                 );
             }
-            problems.extend(
-                self.apply(&plan, encryption)
-                    .await
-                    .err()
-                    .map(|error| format!("{error:#}")),
-            );
+            let failure = self.apply(&plan).await.err();
+            problems.extend(failure.map(|error| format!("{error:#}")));
             let has_failed = !problems.is_empty();
             let warnings = Vec::new();
             reachability.report_faults("paths", Faults { problems, warnings });
@@ -145,7 +139,7 @@ impl PathKeeper {
         }
     }
 
-    async fn apply(&mut self, plan: &PathPlan, encryption: &Encryption) -> anyhow::Result<()> {
+    async fn apply(&mut self, plan: &PathPlan) -> anyhow::Result<()> {
         let before = self.applied.take();
         if before.as_ref() == Some(plan) {
             self.applied = before;
@@ -153,7 +147,7 @@ impl PathKeeper {
         }
         // The rules come first: a new peer sends its handshake at once.
         let written = self.rules.reconcile(plan).await;
-        encryption.set_tunnels(plan.tunnels.clone()).await;
+        self.overlay.set_tunnels(plan.tunnels.clone()).await;
         if before.is_none_or(|before| before.known_addresses != plan.known_addresses) {
             store_addresses(&self.data_dir, plan).await?;
         }

@@ -398,7 +398,7 @@ async fn start_without_a_cluster_names_the_options() {
     let found = LocalMember::find(
         &config,
         &store,
-        "127.0.0.1:1".parse().unwrap(),
+        &Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap(),
         false,
         &StartProgress::default(),
     )

@@ -104,8 +104,7 @@ impl Encryption {
     }
 
     /// Sets the members that need a tunnel for gossip and streams.
-    #[doc(hidden)]
-    pub async fn set_tunnels(&self, tunnels: BTreeMap<NodeId, TunnelPlan>) {
+    pub(super) async fn set_tunnels(&self, tunnels: BTreeMap<NodeId, TunnelPlan>) {
         let state = &mut *self.state.lock().await;
         if tunnels.is_empty() && !state.has_tunnels {
             return;

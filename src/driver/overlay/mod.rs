@@ -20,7 +20,7 @@ use std::{
     io,
     net::IpAddr,
     path::Path,
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, atomic::AtomicBool},
 };
 
 use futures_util::{
@@ -69,6 +69,8 @@ pub struct Overlay {
     underlays: Arc<Underlays>,
     /// Notified when the underlay of another node may require another MTU.
     mtu_limits_changed: Notify,
+    /// Whether this node opens a tunnel through NAT, which limits the MTU.
+    is_behind_nat: AtomicBool,
     /// Returns the source address of this host's route to a destination.
     source_towards: fn(IpAddr) -> io::Result<IpAddr>,
     probing: TunnelProber,
@@ -91,6 +93,7 @@ impl Overlay {
             underlay: watch::Sender::new(underlay),
             underlays: Arc::default(),
             mtu_limits_changed: Notify::new(),
+            is_behind_nat: AtomicBool::new(false),
             source_towards: |_| Err(io::ErrorKind::Unsupported.into()),
             probing: TunnelProber::default(),
             measurements: measure::Measurements::default(),

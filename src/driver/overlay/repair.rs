@@ -1,14 +1,15 @@
 //! Repairs the kernel state of overlay networks: periodically, and after changes by other programs or of the underlay.
 //! The same clock runs the comparisons of the features in their namespaces.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
 use super::{Overlay, options::settings};
 use crate::{
     ReconcileCause,
     core::{
-        model::{NetworkId, Vtep},
+        model::{NetworkId, NodeId, Vtep},
         overlay::Underlay,
+        paths::{PairRoute, TunnelPlan},
     },
     dataplane::DataplaneError,
 };
@@ -19,8 +20,25 @@ pub(super) const DEBOUNCE: Duration = Duration::from_millis(50);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of intervals in which all networks are reconciled once, even without kernel events.
 pub(super) const INTERVALS_PER_ROUND: usize = 30;
+/// Limit of the underlay's MTU behind NAT. Uplinks with PPPoE or DS-Lite have a smaller MTU than their hosts, and the kernel of a relay
+/// forbids fragmentation. It leaves room for IPv6 in a network over both families.
+const MTU_BEHIND_NAT: u32 = 1440;
 
 impl Overlay {
+    /// Sets the members that need a tunnel for gossip and streams.
+    #[doc(hidden)]
+    pub async fn set_tunnels(&self, tunnels: BTreeMap<NodeId, TunnelPlan>) {
+        let Some(encryption) = self.encryption() else {
+            return;
+        };
+        let is_opened = |tunnel: &TunnelPlan| tunnel.has_nat && tunnel.route != PairRoute::Listen;
+        let is_behind_nat = tunnels.values().any(is_opened);
+        encryption.set_tunnels(tunnels).await;
+        if self.is_behind_nat.swap(is_behind_nat, Ordering::Relaxed) != is_behind_nat {
+            self.follow_underlay().await;
+        }
+    }
+
     pub(super) async fn repair(&self) {
         let mut clock = tokio::time::interval(RECONCILE_INTERVAL);
         let mut interval = 0;
@@ -104,7 +122,7 @@ impl Overlay {
     /// Reads the underlay's address and MTU. After a change, reconfigures all networks.
     pub(super) async fn follow_underlay(&self) {
         let before = self.underlay();
-        let now = match self.find_underlay(before).await {
+        let mut now = match self.find_underlay(before).await {
             // Ignore an address that is missing for a moment: tunnels are kept.
             Ok(now) => now.unwrap_or(before),
             Err(error) => {
@@ -112,6 +130,9 @@ impl Overlay {
                 return;
             }
         };
+        if self.is_behind_nat.load(Ordering::Relaxed) {
+            now.mtu = now.mtu.min(MTU_BEHIND_NAT);
+        }
         if now == before {
             return;
         }

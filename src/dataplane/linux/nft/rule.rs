@@ -330,14 +330,6 @@ impl Rule {
         self.set_address(operand::source_offset(A::FAMILY), address)
     }
 
-    /// `ip frag-off set 0`: clears "don't fragment" in a packet that is no fragment.
-    pub(in crate::linux) fn allow_fragments(mut self) -> Self {
-        self.require(Header::Ip(Family::V4));
-        let header = libc::NFT_PAYLOAD_NETWORK_HEADER;
-        self.load(constant(0_u16))
-            .store::<u16>(header, 6, Register::FIRST, Some(10))
-    }
-
     fn set_address<A: Address>(mut self, offset: u32, address: Operand<A>) -> Self {
         self.require(Header::Ip(A::FAMILY));
         self.load(address).then(Expression::SetPayload {
