@@ -215,7 +215,13 @@ impl WireguardInterface {
         );
         let link = LinkUnspec::new_with_index(index).mtu(desired.mtu).up();
         link::set(&self.host, link.build()).await?;
-        address::add(&self.host, index, Prefix(desired.vtep.0.into())).await?;
+        let own = Prefix(desired.vtep.0.into());
+        address::add(&self.host, index, own).await?;
+        // The kernel could choose the address of an earlier node on this host as the source of streams.
+        let listed = address::list(&self.host).await.map_err(io::Error::other)?;
+        for former in address::of(index, &listed).filter(|address| *address != own) {
+            address::remove(&self.host, index, former).await?;
+        }
         routes::add(&self.host, index).await
     }
 

@@ -23,7 +23,6 @@ use tokio::{sync::Notify, task::JoinSet};
 use crate::{
     DataplaneError,
     core::{
-        model::Family,
         paths::{PROBE_PREFIX, PathPlan},
         wire::codec,
     },
@@ -46,6 +45,8 @@ const FORMAT: u8 = 1;
 const PREROUTING: Chain = Chain::filter("prerouting", Hook::Prerouting, -300);
 /// After the firewall of the host.
 const OUTPUT: Chain = Chain::route("output", 300);
+/// After masquerading.
+const POSTROUTING: Chain = Chain::filter("postrouting", Hook::Postrouting, 300);
 
 /// The position of the payload from the start of the UDP header.
 const PAYLOAD: u32 = 8;
@@ -181,7 +182,9 @@ impl FamilyTable {
         let mut update = self.table.transaction();
         if count > 0 && sets.write(&mut update, Some(&self.table)).await.is_ok() {
             if !has_rules {
-                update.flush_chain(&PREROUTING).flush_chain(&OUTPUT);
+                for chain in [&PREROUTING, &OUTPUT, &POSTROUTING] {
+                    update.flush_chain(chain);
+                }
                 sets.add_rules(&mut update, parts, ports);
             }
             if update.commit().await.is_ok() {
@@ -200,7 +203,8 @@ impl FamilyTable {
         reset
             .reset_table()
             .add_chain(&PREROUTING)
-            .add_chain(&OUTPUT);
+            .add_chain(&OUTPUT)
+            .add_chain(&POSTROUTING);
         sets.write(&mut reset, None).await?;
         sets.add_rules(&mut reset, parts, ports);
         reset.commit().await?;
@@ -257,6 +261,8 @@ impl<K: Value + Copy, V: Value + Copy> FilledMap<K, V> {
 struct PathSets<A> {
     /// The endpoints of WireGuard that are redirected.
     endpoints: FilledMap<(A, u16), ()>,
+    /// The local ports of the pairs.
+    ports: FilledMap<u16, ()>,
     /// For the port of each pair: its anchor, and the address and the port of its path.
     anchors: FilledMap<u16, A>,
     paths: FilledMap<u16, A>,
@@ -270,6 +276,7 @@ impl<A: Address + Copy> PathSets<A> {
     fn of(plan: &PathPlan) -> Self {
         let mut sets = Self {
             endpoints: FilledMap::new("endpoints"),
+            ports: FilledMap::new("ports"),
             anchors: FilledMap::new("anchors"),
             paths: FilledMap::new("paths"),
             path_ports: FilledMap::new("path_ports"),
@@ -280,6 +287,7 @@ impl<A: Address + Copy> PathSets<A> {
             let port = redirect.port;
             if let Some((anchor, path)) = typed(redirect.anchor).zip(typed(redirect.path.ip())) {
                 sets.endpoints.elements.push(((anchor, port), ()));
+                sets.ports.elements.push((port, ()));
                 sets.anchors.elements.push((port, anchor));
                 sets.paths.elements.push((port, path));
                 sets.path_ports.elements.push((port, redirect.path.port()));
@@ -302,6 +310,7 @@ impl<A: Address + Copy> PathSets<A> {
         actual: Option<&Table>,
     ) -> io::Result<()> {
         self.endpoints.write(transaction, actual).await?;
+        self.ports.write(transaction, actual).await?;
         self.anchors.write(transaction, actual).await?;
         self.paths.write(transaction, actual).await?;
         self.path_ports.write(transaction, actual).await?;
@@ -311,6 +320,12 @@ impl<A: Address + Copy> PathSets<A> {
 
     fn add_rules(&self, transaction: &mut Transaction<'_>, parts: RuleParts, ports: PathPorts) {
         if parts.redirects {
+            // A relay trusts the port of a pair, which is free while the daemon is away.
+            let of_pair = || udp().if_in(source_port(), &self.ports.map);
+            let of_user = of_pair().if_not_equal(operand::socket_user(), 0);
+            let forwarded = of_pair().if_not_equal(operand::input_interface_index(), 0);
+            transaction.add_rule(&OUTPUT, of_user.drop());
+            transaction.add_rule(&POSTROUTING, forwarded.drop());
             transaction.add_rule(&OUTPUT, self.redirect_outgoing(ports));
             transaction.add_rule(&PREROUTING, self.redirect_incoming(ports));
         }
@@ -325,11 +340,6 @@ impl<A: Address + Copy> PathSets<A> {
         let copies = udp()
             .if_equal(source_port(), ports.gossip)
             .if_equal(operand::connection_state(), UNTRACKED);
-        // The kernel forbids the fragmentation of a copy, but the uplink of its receiver may have a smaller MTU.
-        let copies = match A::FAMILY {
-            Family::V4 => copies.allow_fragments(),
-            Family::V6 => copies,
-        };
         transaction.add_rule(&OUTPUT, copies.count());
     }
 
