@@ -38,6 +38,8 @@ pub enum PathCallResult {
 pub(super) struct PairCalls {
     /// Another address than the advertised one, and whether a call there has succeeded.
     known: Option<(SocketAddr, bool)>,
+    /// Whether that address is still to be called. It does not wait for running calls, which may last until their time limit.
+    is_known_new: bool,
     /// The last own call that has succeeded.
     reached: Option<(SocketAddr, Instant)>,
     /// The last call of the member, and whether it came to the advertised address.
@@ -58,6 +60,7 @@ impl PairCalls {
         };
         if is_new {
             self.known = Some((address, has_worked));
+            self.is_known_new = true;
             self.reached = None;
         }
         is_new
@@ -98,10 +101,16 @@ impl PairCalls {
 
     /// Returns the addresses to call now.
     pub(super) fn poll(&mut self, now: Instant, advertised: Option<SocketAddr>) -> Vec<SocketAddr> {
-        if self.running > 0 || self.next.take_if(|at| *at <= now).is_none() {
+        let known = self.known.map(|(address, _)| address);
+        let is_known_new = std::mem::take(&mut self.is_known_new);
+        if self.running > 0 {
+            let added = Vec::from_iter(known.filter(|_| is_known_new));
+            self.running += added.len();
+            return added;
+        }
+        if self.next.take_if(|at| *at <= now).is_none() && !is_known_new {
             return Vec::new();
         }
-        let known = self.known.map(|(address, _)| address);
         let mut addresses: Vec<_> = advertised.into_iter().chain(known).collect();
         addresses.dedup();
         self.running = addresses.len();

@@ -65,6 +65,10 @@ impl Paths {
         self.change_pair(now, members, from, |pair| {
             pair.handle_call(now, &call.greeting, is_advertised, source.ip());
         })?;
+        if !is_advertised && self.called_at.replace(call.address).is_none() {
+            // The members that need a relay to this node may be able to call it too.
+            self.change_pairs(now, members, PairState::uses_port, |pair| pair.check(now));
+        }
         self.add_shared_addresses(now, members, &call);
         self.call_message(now, from, source)
     }
@@ -173,6 +177,7 @@ impl Paths {
         Some(Greeting {
             card: SignedCard::new(self.own?, &*self.signer)?,
             is_behind_nat: self.is_behind_nat,
+            called_at: self.called_at,
             needs_tunnel: pair.is_some_and(|pair| pair.needs_tunnel(now)),
             relays,
         })

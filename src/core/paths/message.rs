@@ -75,6 +75,8 @@ fn signed_bytes(card: &NodeCard) -> Vec<u8> {
 pub(crate) struct Greeting {
     pub(super) card: SignedCard,
     pub(super) is_behind_nat: bool,
+    /// Where a member has called it, if that is not its advertised address.
+    pub(super) called_at: Option<SocketAddr>,
     /// Whether it has found that the advertised addresses do not connect the pair.
     pub(super) needs_tunnel: bool,
     /// The relays that it reaches, the preferred ones first.

@@ -66,7 +66,7 @@ const PAIRS_MAX: usize = 2_048;
 /// Minimum interval at which all tunnels are verified.
 const VERIFY_ALL_EVERY: Duration = Duration::from_secs(2);
 /// The local ports of pairs: above those that Linux gives to other sockets.
-const PORTS: std::ops::RangeInclusive<u16> = 61_000..=65_535;
+pub(crate) const PORTS: std::ops::RangeInclusive<u16> = 61_000..=65_535;
 
 /// What a node needs to use tunnels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,6 +109,8 @@ pub struct Paths {
     is_address_own: bool,
     /// Whether a member that does not reach this node sees another address than the advertised one.
     is_behind_nat: bool,
+    /// Where a member has called this node, if that is not the advertised address.
+    called_at: Option<SocketAddr>,
     /// Whether this node checks every member.
     checks_all: bool,
     pairs: BTreeMap<NodeId, PairState>,
@@ -141,6 +143,7 @@ impl Paths {
             own: None,
             is_address_own: true,
             is_behind_nat: false,
+            called_at: None,
             checks_all: false,
             pairs: BTreeMap::new(),
             relays: BTreeMap::new(),

@@ -223,6 +223,7 @@ fn offer(card: NodeCard) -> Box<Offer> {
     let greeting = Greeting {
         card: SignedCard::new(card, &Unsigned).unwrap(),
         is_behind_nat: true,
+        called_at: Some(([203, 0, 113, 1], 9338).into()),
         needs_tunnel: true,
         relays: vec![OTHER],
     };

@@ -295,7 +295,12 @@ impl PairState {
     ) {
         if self.handle_greeting(now, greeting) {
             self.source = None;
-            self.nat.is_member_translated = source != greeting.card.card.advertised.ip();
+            let card = greeting.card.card;
+            self.nat.is_member_translated = source != card.advertised.ip();
+            // The 1:1 NAT of a cloud leads from this address back to the member.
+            if self.nat.is_member_translated && !self.calls.has_other_address() {
+                (self.calls).add_address(SocketAddr::new(source, card.port), false);
+            }
             self.calls.handle_call(now, is_advertised);
             self.join_check(now);
             if !self.calls.is_running() {
@@ -356,6 +361,9 @@ impl PairState {
         self.nat.is_member_behind_nat = greeting.is_behind_nat;
         self.requested_at = greeting.needs_tunnel.then_some(now);
         self.offered.clone_from(&greeting.relays);
+        if let Some(address) = greeting.called_at {
+            self.calls.add_address(address, false);
+        }
         true
     }
 
@@ -686,6 +694,10 @@ impl PairState {
 
     pub(super) fn has_tunnel(&self) -> bool {
         self.route.is_some()
+    }
+
+    pub(super) fn uses_port(&self) -> bool {
+        self.route == Some(PairRoute::Port)
     }
 
     pub(super) fn is_checked(&self) -> bool {
