@@ -25,6 +25,7 @@ use weft_core::{
         list,
     },
     model::{Family, NetworkId, NodeId, Port, PortProtocol},
+    paths::PairRoute,
 };
 use weft_dataplane::{Inspector, TransferServer, send_syn, transfer};
 use weft_transport::{
@@ -172,6 +173,12 @@ impl Controller {
         ) else {
             return Ok(Vec::new());
         };
+        // The address of a member behind NAT may be that of another machine here.
+        let plan = self.parts.handle.path_plan().borrow().clone();
+        let tunnel = plan.tunnels.get(&node);
+        if tunnel.is_some_and(|tunnel| tunnel.has_nat && tunnel.route != PairRoute::Dial(address)) {
+            return Ok(Vec::new());
+        }
         let sent = ports.iter().take(PORTS_MAX).map(|port| {
             let to = SocketAddr::new(address.ip(), *port);
             let host = &host;

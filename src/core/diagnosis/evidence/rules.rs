@@ -11,6 +11,7 @@ use crate::{
         quote,
     },
     model::Family,
+    paths,
 };
 
 /// Number of packets that must end in a hook without an event. The last one may only have outlived the trace.
@@ -74,6 +75,11 @@ impl PlaceFacts {
         passages.sort_by_key(|passage| matches!(passage.translated, Some((_, None))));
         passages.into_iter().find_map(|passage| {
             let (changed, rule) = passage.translated.as_ref()?;
+            // The redirect of a relayed or punched pair, which the trace shows without its rule.
+            let port = passage.packet.destination.port();
+            if paths::PORTS.contains(&port) && changed.source.port() == port {
+                return None;
+            }
             let rule = rule
                 .clone()
                 .or_else(|| self.legacy_rule(passage.hook, true));

@@ -64,6 +64,25 @@ fn vxlan_is_not_opened_behind_nat() {
     assert_eq!(facts.report().cause.unwrap().command, None);
 }
 
+#[test]
+fn redirect_of_a_pair_is_no_fault() {
+    let cause = |new_source_port: u16| {
+        let mut facts = sender(PassageEnd::Passed);
+        let (mut passage, count) = facts.passages.unwrap().pop_first().unwrap();
+        passage.packet.source.set_port(VXLAN.number);
+        passage.packet.destination.set_port(61_000);
+        let mut changed = passage.packet;
+        changed.source.set_port(new_source_port);
+        changed.destination.set_port(9338);
+        passage.translated = Some((changed, None));
+        facts.passages = Ok(BTreeMap::from([(passage, count)]));
+        facts.translation_cause()
+    };
+
+    assert_eq!(cause(61_000), None);
+    assert!(cause(VXLAN.number).is_some());
+}
+
 fn dropped() -> PassageEnd {
     PassageEnd::Dropped(TracedRule {
         family: "ip".to_owned(),
