@@ -45,7 +45,9 @@ use self::{
     file::{DataFile, META},
 };
 use crate::core::{
-    model::{Boot, ClusterId, Generation, Key, Labels, NetworkId, TableEntry, TableName, Value},
+    model::{
+        Boot, ClusterId, Generation, Key, Labels, NetworkId, NodeId, TableEntry, TableName, Value,
+    },
     wire::codec,
 };
 
@@ -66,6 +68,7 @@ const IDENTITY: &str = "identity";
 const STARTS: &str = "starts";
 const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
+const ACROSS_NAT: &str = "across_nat";
 const LEFT: &str = "left";
 const CREATED: &str = "created";
 
@@ -216,6 +219,18 @@ impl Store {
         self.set_meta(LABELS, &codec::encode(labels))
     }
 
+    /// Returns the members from which a NAT has separated this node at their last contact.
+    #[doc(hidden)]
+    pub fn members_across_nat(&self) -> Result<Vec<NodeId>, StoreError> {
+        Ok(self.meta(ACROSS_NAT)?.unwrap_or_default())
+    }
+
+    /// Stores these members, and replaces the previous ones. Earlier releases ignore them.
+    #[doc(hidden)]
+    pub fn set_members_across_nat(&self, members: &[NodeId]) -> Result<(), StoreError> {
+        self.set_meta(ACROSS_NAT, &codec::encode(&members.to_vec()))
+    }
+
     /// Returns the cluster that this node has left last.
     pub fn left(&self) -> Result<Option<ClusterId>, StoreError> {
         self.meta(LEFT)
@@ -242,6 +257,7 @@ impl Store {
             meta.remove(IDENTITY)?;
             meta.remove(MEMBERS)?;
             meta.remove(LABELS)?;
+            meta.remove(ACROSS_NAT)?;
             meta.remove(CREATED)?;
             meta.remove(policies::POLICIES)?;
             Ok(())

@@ -1,6 +1,6 @@
 //! The [paths](weft_core::paths) to the members: this node's entry, and the faults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::FutureExt;
 use weft_core::{
@@ -11,18 +11,21 @@ use weft_core::{
     },
     model::{NetworkId, NodeId},
     paths::{PathFault, PathKind, PathsRecord, PathsView},
-    tables::PATHS,
+    tables::{OVERLAY_PEERS, PATHS},
 };
 use weft_dataplane::WIREGUARD_INTERFACE;
+use weft_store::Store;
 use weft_transport::{Handle, PutError, Stopped};
 
 use super::MemberDirectory;
 use crate::{
-    ControllerError, NamedMember,
+    Context, ControllerError, NamedMember,
     context::{
         faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
         pending_removals::{FIRST_RETRY, remove_entry},
     },
+    networks::encryption::is_plain,
 };
 
 impl MemberDirectory {
@@ -37,14 +40,38 @@ impl MemberDirectory {
         let node = self.context.node();
         let mut plan = self.handle.path_plan();
         let mut published = None;
+        let mut across_nat = BTreeSet::new();
         loop {
-            let record = PathsRecord::of(&plan.borrow_and_update());
+            let current = plan.borrow_and_update().clone();
+            let tunnels = current.tunnels.values();
+            let now = tunnels.filter(|tunnel| tunnel.has_nat && tunnel.is_needed());
+            let now: BTreeSet<NodeId> = now.map(|tunnel| tunnel.card.node).collect();
+            if now != across_nat {
+                self.store_across_nat(across_nat, now.clone()).await;
+                across_nat = now;
+            }
+            let record = PathsRecord::of(&current);
             if record != published && !self.write_paths(node, record).await? {
                 tokio::time::sleep(FIRST_RETRY).await;
                 continue;
             }
             published = record;
             plan.changed().await.map_err(|_closed| Stopped)?;
+        }
+    }
+
+    /// Stores a change. Members that are off since the start of this daemon are in neither set, and stay.
+    async fn store_across_nat(&self, before: BTreeSet<NodeId>, now: BTreeSet<NodeId>) {
+        let stored = self.store.access(move |store| {
+            let stored = BTreeSet::from_iter(store.members_across_nat()?);
+            let changed = &(&stored - &before) | &now;
+            if changed == stored {
+                return Ok(());
+            }
+            store.set_members_across_nat(&Vec::from_iter(changed))
+        });
+        if let Err(error) = stored.await {
+            tracing::warn!(%error, "cannot store the members behind NAT");
         }
     }
 
@@ -72,13 +99,84 @@ pub(crate) async fn has_tunnels(handle: &Handle) -> Result<bool, Stopped> {
     Ok(is_needed_here || !handle.rows(PATHS).await?.is_empty())
 }
 
+/// Returns whether a pair needs a tunnel, or will: a NAT has just appeared, or a member behind it is switched off.
+pub(crate) async fn expects_tunnels(
+    context: &Context,
+    handle: &Handle,
+    store: &LocalStore,
+) -> Result<bool, ControllerError> {
+    let paths = handle.paths().await?;
+    if paths.peers.values().any(|peer| peer.is_pending) || has_tunnels(handle).await? {
+        return Ok(true);
+    }
+    let mut absent = store.access(Store::members_across_nat).await?;
+    if absent.is_empty() {
+        return Ok(false);
+    }
+    for member in handle.members().await? {
+        absent.retain(|node| *node != member.node || !member.state.is_alive());
+    }
+    let admitted = context.admitted_names().await?;
+    Ok(absent.iter().any(|node| admitted.contains_key(node)))
+}
+
 /// Finds the members without a working path.
 pub(super) struct PathFaults(pub(super) Handle);
 
 impl FaultSource for PathFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
-        async move { Ok(faults(&self.0.paths().await?, inputs.members)) }.boxed()
+        let found = async move {
+            let mut found = faults(&self.0.paths().await?, inputs.members);
+            found.extend(self.divided_networks(inputs).await?);
+            Ok(found)
+        };
+        found.boxed()
     }
+}
+
+impl PathFaults {
+    /// Finds the plain networks that had endpoints on both sides before there was a NAT.
+    async fn divided_networks(&self, inputs: FaultInputs<'_>) -> Result<Vec<NodeFault>, Stopped> {
+        let plan = self.0.path_plan().borrow().clone();
+        let is_cut_off = |named: &&NamedMember| {
+            let tunnel = plan.tunnels.get(&named.member.node);
+            tunnel.is_some_and(|tunnel| tunnel.has_nat && tunnel.is_needed())
+        };
+        let cut_off: Vec<_> = inputs.members.iter().filter(is_cut_off).collect();
+        let own = inputs.members.iter().find(|named| named.member.ours);
+        let Some(own) = own.filter(|_| !cut_off.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let mut found = Vec::new();
+        for network in inputs.networks.iter().filter(|network| is_plain(network)) {
+            let rows = self.0.rows(OVERLAY_PEERS.of(network.id)).await?;
+            let owners: BTreeSet<NodeId> = rows.iter().map(|row| row.owner).collect();
+            let has_endpoints = |named: &&NamedMember| owners.contains(&named.member.node);
+            let others: Vec<_> = cut_off.iter().copied().filter(has_endpoints).collect();
+            if others.is_empty() || !has_endpoints(&own) {
+                continue;
+            }
+            let name = &network.name;
+            let message = format!(
+                "network {name} is not encrypted, and its packets cannot pass NAT between this node and {}",
+                names(&others)
+            );
+            let fault = FaultCode::Path.fault(Severity::Problem, subject(&others), message);
+            found.push(fault.with_remedy(": ", format!("run `weft network encrypt {name}`")));
+        }
+        Ok(found)
+    }
+}
+
+fn names(members: &[&NamedMember]) -> String {
+    list(members.iter().map(|named| match &named.name {
+        Some(name) => name.to_string(),
+        None => named.member.node.to_string(),
+    }))
+}
+
+fn subject(members: &[&NamedMember]) -> FaultSubject {
+    FaultSubject::Nodes(members.iter().map(|named| named.member.node).collect())
 }
 
 /// What is wrong with a pair. The members with the same cause share a fault.
@@ -118,12 +216,7 @@ fn faults(paths: &PathsView, members: &[NamedMember]) -> Vec<NodeFault> {
         groups.entry(cause).or_default().push(named);
     }
     let describe = |(cause, members): (PathCause, Vec<&NamedMember>)| {
-        let names = members.iter().map(|named| match &named.name {
-            Some(name) => name.to_string(),
-            None => named.member.node.to_string(),
-        });
-        let nodes = members.iter().map(|named| named.member.node).collect();
-        let (message, remedy) = cause.describe(&list(names), port);
+        let (message, remedy) = cause.describe(&names(&members), port);
         // A public node serves its other members.
         let is_problem = paths.is_behind_nat && cause != PathCause::Firewall;
         let severity = if is_problem {
@@ -131,7 +224,7 @@ fn faults(paths: &PathsView, members: &[NamedMember]) -> Vec<NodeFault> {
         } else {
             Severity::Warning
         };
-        let fault = FaultCode::Path.fault(severity, FaultSubject::Nodes(nodes), message);
+        let fault = FaultCode::Path.fault(severity, subject(&members), message);
         fault.with_remedy(": ", remedy)
     };
     groups.into_iter().map(describe).collect()

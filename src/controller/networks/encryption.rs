@@ -17,7 +17,7 @@ use weft_transport::{Handle, Stopped};
 use crate::{
     Context, ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
     context::{local_store::LocalStore, propose},
-    members::paths::has_tunnels,
+    members::paths::expects_tunnels,
     status::OVERLAY,
 };
 
@@ -50,7 +50,9 @@ impl Networks {
         };
         let admitted = tokio::time::timeout(DEFAULT_WITHIN, admitted).await;
         admitted.map_err(|_elapsed| ControllerError::NoLeader)??;
-        if handle.record(ENCRYPTION, ()).await?.is_some() || has_tunnels(handle).await? {
+        if handle.record(ENCRYPTION, ()).await?.is_some()
+            || expects_tunnels(&self.context, handle, &self.store).await?
+        {
             set_encrypted(&mut request.options);
         }
         Ok(())
@@ -170,6 +172,11 @@ impl Networks {
     }
 }
 
+/// Returns whether it is an overlay network without encryption.
+pub(crate) fn is_plain(network: &NetworkRecord) -> bool {
+    network.driver.as_str() == OVERLAY && !is_encrypted(&network.options)
+}
+
 /// Refuses a new endpoint in a plain overlay network if another one is on a node that this node reaches only through a tunnel.
 pub(crate) async fn check_plain_join(
     context: &Context,
@@ -181,7 +188,7 @@ pub(crate) async fn check_plain_join(
         return Ok(());
     }
     let network = context.network_by_id(network).await?;
-    if network.driver.as_str() != OVERLAY || is_encrypted(&network.options) {
+    if !is_plain(&network) {
         return Ok(());
     }
     let peers = handle.rows(OVERLAY_PEERS.of(network.id)).await?;
