@@ -107,8 +107,14 @@ impl JoinService {
             Ok(request) => self.admit(request, caller).await,
             Err(refusal) => Err(refusal),
         };
-        if let Err(refusal) = &reply {
-            tracing::info!(caller = %caller.addr, %refusal, "join request rejected");
+        match &reply {
+            Err(refusal) if refusal.needs_newer_request() => {
+                tracing::info!(caller = %caller.addr, "asking a joining node whether it runs weft 0.4.0 or later");
+            }
+            Err(refusal) => {
+                tracing::info!(caller = %caller.addr, %refusal, "join request rejected");
+            }
+            Ok(_) => {}
         }
         codec::encode(&reply).into()
     }

@@ -7,7 +7,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use weft_api::http::types::{Code, Failure};
 use weft_controller::Controller;
-use weft_core::paths::PathKind;
+use weft_core::{
+    model::Name,
+    paths::{PATHS_CAPABILITY, PathKind},
+    tables::CAPABILITIES,
+};
 use weft_transport::{Handle, Stopped, host_address::is_own};
 
 /// Time limit for the paths. The status reports those that are missing later.
@@ -24,21 +28,33 @@ pub(crate) async fn until_connected(
 ) -> Result<Option<Failure>, Stopped> {
     let started = Instant::now();
     let mut has_asked = false;
+    let is_of_paths = |capability: &Name| capability.as_str() == PATHS_CAPABILITY;
     while started.elapsed() < CONNECTED_WITHIN {
         let paths = handle.paths().await?;
         let kinds = || paths.peers.values().map(|peer| peer.kind);
         let has_tunnel = kinds().any(|kind| !matches!(kind, PathKind::Direct | PathKind::Missing));
         let is_reached = has_tunnel || handle.datagrams_received() > 0;
-        if is_reached && paths.peers.values().all(|peer| !peer.is_pending) {
+        let mut is_pending = paths.peers.values().any(|peer| peer.is_pending);
+        for (node, peer) in paths.peers.iter().filter(|_| paths.is_behind_nat) {
+            if !peer.is_unsupported {
+                continue;
+            }
+            match handle.record(CAPABILITIES, *node).await? {
+                Some(record) if !record.capabilities.iter().any(is_of_paths) => {
+                    return Ok(Some(has_left(&must_upgrade(&format!("member {node}")))));
+                }
+                Some(_) => {}
+                None => is_pending = true,
+            }
+        }
+        if is_reached && !is_pending {
             break;
         }
         let is_trying = kinds().any(|kind| kind != PathKind::Direct);
         if !is_reached && !is_trying && !has_asked && started.elapsed() >= ASK_AFTER {
             has_asked = true;
             if let Some(why) = obstacle(handle, controller, has_wireguard).await? {
-                let message =
-                    format!("this host is behind NAT, and {why}; it has left the cluster again");
-                return Ok(Some(Failure::new(Code::Failed, message)));
+                return Ok(Some(has_left(&why)));
             }
         }
         sleep(CHECK_EVERY).await;
@@ -72,7 +88,14 @@ async fn obstacle(
         .peers
         .get(&member)
         .is_some_and(|peer| peer.is_unsupported);
-    Ok(is_unsupported.then(|| {
-        format!("the member at {address} cannot use a tunnel: upgrade all members to weft 0.4.0")
-    }))
+    Ok(is_unsupported.then(|| must_upgrade(&format!("the member at {address}"))))
+}
+
+fn must_upgrade(member: &str) -> String {
+    format!("{member} cannot use a tunnel: upgrade all members to weft 0.4.0")
+}
+
+fn has_left(why: &str) -> Failure {
+    let message = format!("this host is behind NAT, and {why}; it has left the cluster again");
+    Failure::new(Code::Failed, message)
 }

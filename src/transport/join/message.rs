@@ -176,6 +176,12 @@ impl JoinRefusal {
         Self::Malformed { reason }
     }
 
+    /// Returns whether a node of this release repeats its request in the newer version.
+    #[doc(hidden)]
+    pub fn needs_newer_request(&self) -> bool {
+        [Self::needs_policy(), Self::needs_paths()].contains(self)
+    }
+
     /// Returns the refusal of a node behind NAT, with the reason why the cluster cannot reach it.
     #[doc(hidden)]
     pub fn behind_nat(why: &str) -> Self {

@@ -238,7 +238,7 @@ pub async fn join_logged(
             sleep_until(until.min(Instant::now() + after)).await;
             let mut result = attempt(seed, None, connector, request, until).await;
             if let AttemptResult::Final(JoinError::Refused(refusal)) = &result
-                && [JoinRefusal::needs_policy(), JoinRefusal::needs_paths()].contains(refusal)
+                && refusal.needs_newer_request()
             {
                 result = attempt(seed, None, connector, newer, until).await;
             }
