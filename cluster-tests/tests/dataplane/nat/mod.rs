@@ -1,5 +1,6 @@
 //! Hosts behind NAT, with Linux routers.
 
+mod changes;
 mod generated;
 mod isolation;
 mod refusals;

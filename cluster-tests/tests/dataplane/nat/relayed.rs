@@ -129,7 +129,9 @@ async fn check_diagnosis(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(line.contains(&public) && line.contains("ports"), "{line}");
     let diagnosis = weft(&cluster[HOME], "doctor").await?;
     assert_eq!(diagnosis["nat"]["public_address"], public);
-    until_printed(cluster, RELAY, "status --all --check", "").await?;
+    // No member probes the published port at the private address of a home.
+    let verdict = until_printed(cluster, RELAY, "status --all --check", "no faults").await?;
+    ensure!(!verdict.contains("warnings"), "{verdict}");
     Ok(())
 }
 
