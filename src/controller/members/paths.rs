@@ -113,8 +113,10 @@ pub(crate) async fn expects_tunnels(
     if absent.is_empty() {
         return Ok(false);
     }
-    for member in handle.members().await? {
-        absent.retain(|node| *node != member.node || !member.state.is_alive());
+    // After a start, members count as alive until their first probe.
+    let members = handle.members().await?.into_iter();
+    for member in members.filter(|member| member.state.is_alive() && member.health.direct > 0) {
+        absent.retain(|node| *node != member.node);
     }
     let admitted = context.admitted_names().await?;
     Ok(absent.iter().any(|node| admitted.contains_key(node)))

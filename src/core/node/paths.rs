@@ -69,7 +69,9 @@ impl Node {
         source: SocketAddr,
         datagram: &[u8],
     ) -> Result<(), DatagramError> {
-        if let Some(&(BIND_PREFIX | PROBE_PREFIX)) = datagram.first() {
+        if self.paths.is_enabled()
+            && matches!(datagram.first(), Some(&(BIND_PREFIX | PROBE_PREFIX)))
+        {
             return self.receive_path_datagram(now, None, source, datagram);
         }
         let opened = self.opener.open(datagram)?;

@@ -200,6 +200,10 @@ impl Paths {
         self.refresh(now, members);
     }
 
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.own.is_some()
+    }
+
     /// Replaces the public keys of this node, and sends them to the members that have a tunnel.
     pub(crate) fn set_keys(&mut self, now: Instant, members: &Membership, keys: WireguardRecord) {
         let Some(own) = self.own.as_mut().filter(|own| own.wireguard != keys) else {

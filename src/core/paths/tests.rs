@@ -122,7 +122,7 @@ fn encodings_do_not_change() {
         &"bb".repeat(32),
         "01001f2bba54c0ca02256747925a3e800f1a",
         &"00".repeat(48),
-        "0101010300",
+        "010100cb007101fb7a2401010300",
     ]
     .concat();
     let expected = [

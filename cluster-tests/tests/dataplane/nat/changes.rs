@@ -37,6 +37,7 @@ async fn second_cloud_host_relays_without_a_setting() -> anyhow::Result<()> {
 async fn network_is_encrypted_while_the_home_is_off() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_in(WEFT, &[Site::Public, Site::keeping_ports(1)], 2).await?;
     cluster.until_path(0, HOME, "tunnel").await?;
+    until_healthy(&cluster).await?;
     for at in [HOME, 0] {
         cluster.power_off(at).await?;
     }
@@ -57,11 +58,14 @@ async fn plain_network_with_endpoints_on_both_sides_is_reported() -> anyhow::Res
     create_network(&cluster, "-o encrypted=false").await?;
     let home = join(&cluster, HOME, "app", "home").await?;
     cluster.site(HOME)?.block("")?;
-    let public = until("the public host has forgotten the endpoint", async || {
-        let joined = join(&cluster, 0, "app", "public").await?;
-        Ok(Observation::Satisfied(joined))
+    until("the public host has forgotten the endpoint", async || {
+        let members = weft(&cluster[0], "members").await?.to_string();
+        let listed = weft(&cluster[0], "endpoint ls app").await?.to_string();
+        let is_gone = members.contains("\"down\"") && !listed.contains("home");
+        Ok(Observation::when(is_gone, || listed))
     })
     .await?;
+    let public = join(&cluster, 0, "app", "public").await?;
 
     cluster.site(HOME)?.unblock()?;
 
