@@ -76,7 +76,7 @@ async fn operations_that_need_a_larger_mtu_are_refused() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
-async fn both_nodes_report_that_they_have_no_common_family() -> anyhow::Result<()> {
+async fn nodes_without_a_common_family_use_a_tunnel_and_report_the_address() -> anyhow::Result<()> {
     let underlay = Underlay::create_v6(2)?;
     underlay
         .host(0)
@@ -86,8 +86,8 @@ async fn both_nodes_report_that_they_have_no_common_family() -> anyhow::Result<(
     start(&mut cluster, &["--init", "--advertise", "192.0.2.1"]).await?;
     start(&mut cluster, &["--join", "2001:db8::1"]).await?;
 
-    until_problem(&cluster[0], "this node uses IPv4, and").await?;
-    until_problem(&cluster[1], "this node uses IPv6, and").await?;
+    until_problem(&cluster[0], "--advertise 2001:db8::1").await?;
+    cluster.until_path(0, 1, "tunnel").await?;
     cluster.stop().await
 }
 

@@ -59,8 +59,8 @@ pub(super) fn of(
     problems
 }
 
-/// Returns the problem if members have addresses of the other family, and neither node can call the other. A member that is down counts only on
-/// a node that is alone, because it may be down for this reason.
+/// Returns the problem if members have addresses of the other family, and no tunnel leads to them. A member that is down counts only
+/// on a node that is alone, because it may be down for this reason.
 pub(super) fn other_family(
     own: SocketAddr,
     members: &[NamedMember],
