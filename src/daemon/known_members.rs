@@ -210,7 +210,15 @@ impl MemberSearch {
         let is_behind_nat =
             checked.is_ok_and(|checked| !checked.at_advertised && !checked.at_source);
         let mut advertised = members.iter().map(|member| member.identity);
-        if is_behind_nat || advertised.any(|member| member.node == there && member.addr != addr) {
+        let is_translated = advertised.any(|member| member.node == there && member.addr != addr);
+        // A new address is confirmed on a stream, which would use the tunnel to the former one.
+        let has_tunnel = self
+            .handle
+            .path_plan()
+            .borrow()
+            .tunnels
+            .contains_key(&there);
+        if is_behind_nat || is_translated || has_tunnel {
             self.handle.add_member_address(there, addr).await.ok()?;
         }
         Some((addr, members))
