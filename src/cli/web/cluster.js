@@ -180,7 +180,10 @@ export class Cluster {
         return (this.members.get(id) || { name: null }).name || id;
     }
 
-    /** Returns the path from the node of this page to another one. @param {string} id */
+    /**
+     * Returns the path from the node of this page to another one.
+     * @param {string} id
+     */
     pathTo(id) {
         const member = this.members.get(id);
         return member && member.relay ? `via ${member.relay}` : (member && member.path) || "";
