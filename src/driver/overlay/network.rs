@@ -255,7 +255,10 @@ impl OverlayNetworkState {
     /// invisible.
     fn inspect_actual(&mut self, actual: &DataplaneState) {
         if !self.has_adopted {
-            self.overlay.adopt(actual.clone());
+            let mut left = actual.clone();
+            // A link has no MTU if a crash has interrupted its creation. It cannot be completed, and would fail each comparison.
+            left.links.retain(|_, link| link.mtu() > 0);
+            self.overlay.adopt(left);
             self.has_adopted = true;
         }
         let is_there = |placed: &SandboxAttachment| sandbox_exists(&*self.dataplane, placed);
