@@ -28,7 +28,8 @@ use crate::{
     },
     linux::{
         nft::{
-            Address, Chain, Hook, Map, Protocol, Rule, Set, Table, TableFamily, Transaction, Value,
+            Address, Chain, Hook, InterfaceName, Map, Protocol, Rule, Set, Table, TableFamily,
+            Transaction, Value,
             operand::{self, destination, destination_port, source, source_port},
             typed,
         },
@@ -323,7 +324,11 @@ impl<A: Address + Copy> PathSets<A> {
             // A relay trusts the port of a pair, which is free while the daemon is away.
             let of_pair = || udp().if_in(source_port(), &self.ports.map);
             let of_user = of_pair().if_not_equal(operand::socket_user(), 0);
-            let forwarded = of_pair().if_not_equal(operand::input_interface_index(), 0);
+            // The packets of the kernel's WireGuard have its interface as their input.
+            let wireguard = InterfaceName::new(super::WIREGUARD_INTERFACE);
+            let forwarded = of_pair()
+                .if_not_equal(operand::input_interface_index(), 0)
+                .if_not_equal(operand::input_interface(), wireguard);
             transaction.add_rule(&OUTPUT, of_user.drop());
             transaction.add_rule(&POSTROUTING, forwarded.drop());
             transaction.add_rule(&OUTPUT, self.redirect_outgoing(ports));
