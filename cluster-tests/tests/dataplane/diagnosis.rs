@@ -299,8 +299,8 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, ip, nft and the program of the previous release"]
-async fn trace_follows_an_encrypted_network_also_to_the_previous_release() -> anyhow::Result<()> {
+#[ignore = "needs root, ip, nft and the programs of the previous release and of 0.3.0"]
+async fn trace_follows_an_encrypted_network_also_to_earlier_releases() -> anyhow::Result<()> {
     let mut cluster = super::encryption::start(Underlay::create(2)?, 2).await?;
     create_network(&cluster, "--encrypted").await?;
     let _client = join(&cluster, 0, "app", "client").await?;
@@ -325,9 +325,11 @@ async fn trace_follows_an_encrypted_network_also_to_the_previous_release() -> an
         until_passed(&cluster[0], TO_SERVER).await?;
     }
 
-    let previous = Release::PREVIOUS.program()?;
-    cluster[1].restart_with(Path::new(&previous)).await?;
-    until_passed(&cluster[0], TO_SERVER).await?;
+    for release in [Release::PREVIOUS, Release("0.3.0")] {
+        let program = release.program()?;
+        cluster[1].restart_with(Path::new(&program)).await?;
+        until_passed(&cluster[0], TO_SERVER).await?;
+    }
     cluster.end().await
 }
 

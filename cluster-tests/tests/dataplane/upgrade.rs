@@ -19,6 +19,14 @@ async fn upgrade_and_rollback_lose_no_packets_of_an_encrypted_network() -> anyho
     upgrade_and_roll_back(Release::PREVIOUS, true).await
 }
 
+/// That release has no guard of the tunnels, and no transparent proxy for DNS.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, tcpdump and the program of release 0.3.0"]
+async fn upgrade_from_0_3_0_and_rollback_lose_no_packets() -> anyhow::Result<()> {
+    upgrade_and_roll_back(Release("0.3.0"), false).await?;
+    upgrade_and_roll_back(Release("0.3.0"), true).await
+}
+
 /// That release has no DNS process, so the one of the current version must end by itself.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, tcpdump and the program of release 0.2.0"]
@@ -28,6 +36,7 @@ async fn before_release_upgrade_from_0_2_0_and_rollback_lose_no_packets() -> any
 
 async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::Result<()> {
     let previous = release.program()?;
+    let has_dns_process = release.0 != "0.2.0";
     let underlay = Underlay::create(2)?;
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
     // On a busy machine a restart takes seconds. A node that is considered down loses its routes.
@@ -55,16 +64,13 @@ async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::
         let new = join(&cluster, at, "app", "new").await?;
         until_connected(&new, &here).await?;
         until_connected(&new, &there).await?;
-        if program == WEFT || release.0 == Release::PREVIOUS.0 {
+        if program == WEFT || has_dns_process {
             // The new DNS process has taken over the sandbox.
             until_found([&here.sandbox, &there.sandbox][at], "new", &new).await?;
         }
         if at == 0 && program == WEFT {
             later = Some(join(&cluster, at, "app", "later").await?);
-        } else if let Some(later) = later
-            .as_ref()
-            .filter(|_| at == 0 && release.0 == Release::PREVIOUS.0)
-        {
+        } else if let Some(later) = later.as_ref().filter(|_| at == 0 && has_dns_process) {
             // The previous release has replaced the proxy of the current one.
             until_found(&later.sandbox, "new", &new).await?;
         }

@@ -14,13 +14,13 @@ use crate::{
 const ENFORCE: &str = "network update app --option weft.policy=enforce";
 
 #[tokio::test]
-#[ignore = "needs the program of the previous release"]
+#[ignore = "needs the program of release 0.3.0"]
 async fn older_node_and_policy_exclude_each_other() -> anyhow::Result<()> {
-    let previous = Release::PREVIOUS.program()?;
-    let previous = Path::new(&previous);
+    let older = Release("0.3.0").program()?;
+    let older = Path::new(&older);
     let mut cluster = Cluster::start(WEFT, 3).await?;
     cluster.create_network(0, "app").await?;
-    cluster[2].restart_with(previous).await?;
+    cluster[2].restart_with(older).await?;
     until_healthy(&cluster).await?;
 
     until_refused(&cluster[0], ENFORCE, "node n3 runs an older version").await?;
@@ -36,13 +36,13 @@ async fn older_node_and_policy_exclude_each_other() -> anyhow::Result<()> {
     cluster[0].run_line(ENFORCE).await?.done()?;
 
     let late = cluster.add()?;
-    cluster[late].run_program(previous);
+    cluster[late].run_program(older);
     ensure!(cluster.join_at(late, 0).await.is_err());
     ensure!(cluster[late].logged().contains("needs weft 0.4.0 or later"));
     cluster[late].run_program(Path::new(WEFT));
     cluster.join_at(late, 0).await?;
     until_healthy(&cluster).await?;
-    ensure!(cluster[2].restart_with(previous).await.is_err());
+    ensure!(cluster[2].restart_with(older).await.is_err());
     ensure!(cluster[2].logged().contains("has format 2"));
 
     // The way back is open again without the policy.
@@ -51,7 +51,7 @@ async fn older_node_and_policy_exclude_each_other() -> anyhow::Result<()> {
     until_healthy(&cluster).await?;
     let open = "network update app --option weft.policy=open";
     cluster[0].run_line(open).await?.done()?;
-    cluster[2].restart_with(previous).await?;
+    cluster[2].restart_with(older).await?;
     until_healthy(&cluster).await?;
     cluster.end().await
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{WEFT, restore::restore};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Tables of a user in the data of 0.2.0 and 0.3.0, with names that a built-in table might want.
+/// Tables of a user in the data since 0.2.0, with names that a built-in table might want.
 const USER_TABLES: [&str; 6] = [
     "services",
     "labels",
@@ -64,13 +64,39 @@ async fn data_of_0_3_0_opens_completely() -> anyhow::Result<()> {
     let cluster = open(Release("0.3.0"), 2).await?;
 
     check_data_since_0_2_0(&cluster, "10.10.2.0/24").await?;
-    check_services_of_0_3_0(&cluster[1]).await?;
+    check_services_since_0_3_0(&cluster[1]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn data_of_0_4_0_opens_completely() -> anyhow::Result<()> {
+    let cluster = open(Release("0.4.0"), 2).await?;
+
+    check_data_since_0_2_0(&cluster, "10.10.2.0/24").await?;
+    check_services_since_0_3_0(&cluster[1]).await?;
+    until("another node lists the permissions of db", async || {
+        let output = cluster[0].run_line("policy ls app").await?;
+        let listed = output.done()?;
+        let parts = ["enforce", "5432", "7000-7009/udp"];
+        let is_complete = parts.iter().all(|part| listed.contains(part));
+        Ok(Observation::when(is_complete, || listed.to_owned()))
+    })
+    .await?;
     cluster.end().await
 }
 
 #[tokio::test]
 async fn backup_of_0_3_0_is_restored() -> anyhow::Result<()> {
-    let release = Release("0.3.0");
+    check_backup(Release("0.3.0")).await
+}
+
+#[tokio::test]
+async fn backup_of_0_4_0_is_restored() -> anyhow::Result<()> {
+    check_backup(Release("0.4.0")).await
+}
+
+/// Restores the backup of a release, and compares the networks and services.
+async fn check_backup(release: Release) -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let at = cluster.add()?;
     let mut listed = listed(release)?;
@@ -101,7 +127,7 @@ async fn backup_of_0_3_0_is_restored() -> anyhow::Result<()> {
 }
 
 /// The addresses and ports of the services are still allocated.
-async fn check_services_of_0_3_0(node: &Node) -> anyhow::Result<()> {
+async fn check_services_since_0_3_0(node: &Node) -> anyhow::Result<()> {
     let address = "endpoint create wide second --address 10.77.8.200";
     node.run_line(address).await?.refused(5, &["10.77.8.200"])?;
     let port = node.run_line("service create app second --publish 18087:80");
@@ -146,16 +172,18 @@ async fn check_data_since_0_2_0(cluster: &Cluster, next_subnet: &str) -> anyhow:
 #[ignore = "needs the program of the previous release"]
 async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
     mixed_cluster_works(Release::PREVIOUS, async |node| {
-        for line in [
-            "network encrypt net2",
-            "network update net1 --option mtu=1400",
-            "service create net0 web --port 80:8080",
-        ] {
-            node.run_line(line).await?.done()?;
-        }
+        use_features_of_0_3_0(node).await?;
+        let enforce = "network update net0 --option weft.policy=enforce";
+        node.run_line(enforce).await?.done()?;
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of release 0.3.0"]
+async fn nodes_of_0_3_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+    mixed_cluster_works(Release("0.3.0"), use_features_of_0_3_0).await
 }
 
 #[tokio::test]
@@ -227,6 +255,17 @@ async fn before_release_nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> a
         encrypted.refused(5, &["older version", "plain text"])
     })
     .await
+}
+
+async fn use_features_of_0_3_0(node: &Node) -> anyhow::Result<()> {
+    for line in [
+        "network encrypt net2",
+        "network update net1 --option mtu=1400",
+        "service create net0 web --port 80:8080",
+    ] {
+        node.run_line(line).await?.done()?;
+    }
+    Ok(())
 }
 
 /// Starts current nodes with the data of a release, and checks what all releases have. `lister` wrote `listed.json`.

@@ -70,6 +70,8 @@ async fn operate(cluster: &mut Cluster, round: u8) -> anyhow::Result<()> {
         0 service create {network} removed
         0 service rm {network} removed
         2 endpoint drain {network} db
+        0 network update {network} -o weft.policy=enforce
+        2 endpoint label {network} db weft.allow=web:5432
         0 token --rotate
         0 keys rotate"
     );

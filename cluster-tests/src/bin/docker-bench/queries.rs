@@ -1,4 +1,4 @@
-//! The time of a DNS query inside a container, beside that with the previous release.
+//! The time of a DNS query inside a container, beside that with release 0.3.0.
 
 use std::{net::Ipv4Addr, path::PathBuf};
 
@@ -27,7 +27,7 @@ pub(crate) async fn measure(
 ) -> anyhow::Result<()> {
     let labs = [
         QueryLab::start(program).await?,
-        QueryLab::start(&Release::PREVIOUS.program()?).await?,
+        QueryLab::start(&Release("0.3.0").program()?).await?,
     ];
     for (what, name) in [
         ("a container", CONTAINER),

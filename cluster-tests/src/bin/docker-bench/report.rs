@@ -38,9 +38,9 @@ pub(crate) enum Row {
     ManyServices,
     /// Traffic and names while daemons are stopped, killed or frozen
     Away,
-    /// A published port and a service address, beside those of the previous release
+    /// A published port and a service address, beside those of release 0.3.0
     Ports,
-    /// DNS queries inside a container, beside those with the previous release
+    /// DNS queries inside a container, beside those with release 0.3.0
     Queries,
     /// The cost of a network policy, and the first packets of new containers
     Policy,

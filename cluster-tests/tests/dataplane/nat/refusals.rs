@@ -67,9 +67,9 @@ async fn network_that_blocks_udp_is_reported() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, ip, nft and the previous release"]
+#[ignore = "needs root, ip, nft and the program of release 0.3.0"]
 async fn older_members_and_tunnels_exclude_each_other() -> anyhow::Result<()> {
-    let previous = Release::PREVIOUS.program()?;
+    let older = Release("0.3.0").program()?;
     let mut sites = vec![Site::Public; 5];
     sites[2] = Site::keeping_ports(1);
     sites[3] = Site::keeping_ports(2);
@@ -80,7 +80,7 @@ async fn older_members_and_tunnels_exclude_each_other() -> anyhow::Result<()> {
     }
     let [new, old, home, office, late] = [0, 1, 2, 3, 4];
     for at in [old, late] {
-        cluster[at].run_program(Path::new(&previous));
+        cluster[at].run_program(Path::new(&older));
     }
     cluster.init_at(new).await?;
     cluster.join_at(old, new).await?;

@@ -1,4 +1,4 @@
-//! A published port and a service address, beside those of the previous release. The backend is on another node than the port.
+//! A published port and a service address, beside those of release 0.3.0. The backend is on another node than the port.
 
 use std::{
     fs,
@@ -43,7 +43,7 @@ pub(crate) async fn measure(
 ) -> anyhow::Result<()> {
     let mut labs = [
         PortLab::start(program).await?,
-        PortLab::start(&Release::PREVIOUS.program()?).await?,
+        PortLab::start(&Release("0.3.0").program()?).await?,
     ];
     let at_least = |limit| Goal::at_least(Statistic::Median, limit);
     for (path, what, option, unit, goal) in [
@@ -88,14 +88,14 @@ pub(crate) async fn measure(
         let pairs = current.iter().zip(&previous);
         let compared = if option == "--request" {
             line(
-                &format!("{what} − previous release"),
+                &format!("{what} − release 0.3.0"),
                 unit,
                 Distribution::of(pairs.map(|(now, before)| now - before).collect()),
                 goal,
             )
         } else {
             line(
-                &format!("{what} ÷ previous release"),
+                &format!("{what} ÷ release 0.3.0"),
                 "",
                 Distribution::of(pairs.map(|(now, before)| now / before).collect()),
                 goal,
