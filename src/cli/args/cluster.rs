@@ -72,8 +72,9 @@ Examples:
 Run it while no daemon uses the data directory, on a voter or a node that has the Raft log. Everything committed on this node is \
 kept: networks, leases, members. The join token is replaced. The other voters are removed from the cluster, unless --keep names \
 them; a removed voter that starts again with its old data reports this and exits. Networks that only the lost voters had committed \
-are lost. Without --yes the command only prints what it would do, and the last log index of this node: of several survivors choose \
-the one with the highest. docs/operations.md describes the complete procedure.
+are lost. Without --yes the command only prints what it would do, and the term and entry at which this node's log ends. Of \
+several survivors choose the one with the greatest term, and of equal terms the greatest entry: a longer log of an older term can \
+lack committed changes. docs/operations.md describes the complete procedure.
 
 Examples:
   weft cluster recover --data-dir /var/lib/weft
