@@ -71,14 +71,19 @@ fn text(status: &Status, hints: Vec<(&str, String)>, is_founder: bool) -> String
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the commands that open the ports of Weft, if a known firewall manager is active.
+/// Returns the commands that open the ports of Weft, if a known firewall manager is active. They omit the port of VXLAN: it has no
+/// authentication, and a new node does not know the addresses of its future peers.
 fn firewall(root: &Path) -> Option<&'static str> {
     let ufw = fs::read_to_string(root.join("etc/ufw/ufw.conf")).unwrap_or_default();
     if ufw.lines().any(|line| line.trim() == "ENABLED=yes") {
-        return Some("ufw is active: ufw allow 9338 && ufw allow 4789,9339/udp");
+        return Some(
+            "ufw is active: ufw allow 9338 && ufw allow 9339/udp  \
+             # open 4789/udp only for the other nodes: `weft doctor` prints the rules",
+        );
     }
     root.join("run/firewalld.pid").exists().then_some(
-        "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,9339/udp,4789/udp} && firewall-cmd --reload",
+        "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,9339/udp} && firewall-cmd --reload  \
+         # open 4789/udp only for the other nodes: `weft doctor` prints the rules",
     )
 }
 
