@@ -1,4 +1,5 @@
-//! Weft is a multi-host container network without Swarm, Kubernetes or an external key-value store.
+//! Weft is a gossip cluster with a replicated network database, and on that a network for containers on several hosts. It needs
+//! no Swarm, Kubernetes or external key-value store.
 //!
 //! Every host runs one program, `weft`. The hosts find each other by SWIM gossip. A replicated network database distributes
 //! their endpoints, and network drivers subscribe to its tables. Entries are tied to their endpoint: they are removed on all
