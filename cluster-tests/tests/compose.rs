@@ -1,10 +1,14 @@
 //! The cluster of the compose file: the life of an endpoint, Docker operations on nodes, scaling, and `weft chaos --compose`.
 
-use std::cell::Cell;
+use std::{cell::Cell, fs, path::PathBuf, process::Stdio};
 
 use anyhow::Context;
-use cluster_tests::cluster::{Browser, Compose, Docker, Observation, Service, run, until};
+use cluster_tests::{
+    cluster::{Browser, Compose, Docker, Observation, Service, run, until},
+    manual::{blocks, check_excerpt, section},
+};
 use serde_json::Value;
+use tempfile::TempDir;
 use tokio::process::Command;
 use weft::api::http::{
     trust::{KeyRotationReport, Keys},
@@ -13,6 +17,7 @@ use weft::api::http::{
 
 /// The daemon under test.
 const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
+const README: &str = include_str!("../../README.md");
 const N1: Service = Service(0);
 const N2: Service = Service(1);
 const N3: Service = Service(2);
@@ -53,36 +58,39 @@ async fn installed_program_starts_measures_and_removes_a_cluster() -> anyhow::Re
     let block = section.and_then(|text| text.split("```").nth(1)?.strip_prefix("sh\n"));
     let commands = block
         .context("no commands")?
-        .replace("sudo ", "")
         .replace("--nodes 20", "--nodes 4");
     let [up, measure, down] = commands.lines().collect::<Vec<_>>()[..] else {
         anyhow::bail!("expected three commands: {commands}");
     };
-    let name = format!("weft-page-{}", std::process::id());
-    let place = tempfile::tempdir()?;
-    let shell = async |line: &str| {
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &format!("weft() {{ \"$WEFT\" \"$@\"; }}; {line}")])
-            .current_dir(&place);
-        shell
-            .env("WEFT", WEFT)
-            .env("COMPOSE_PROJECT_NAME", &name)
-            .env("WEFT_IMAGE", &name);
-        run(shell, b"").await?.done().map(str::to_owned)
-    };
+    let terminal = Terminal::new("page")?;
 
-    let measured = shell(&format!("{up} && {measure}")).await;
-    let removed = shell(down).await;
+    let measured = terminal.run(&format!("{up} && {measure}")).await;
+    let removed = terminal.run(down).await;
 
     measured.and(removed)?;
-    assert!(std::fs::read_to_string(place.path().join("loss.html"))?.contains("<svg"));
-    let project = format!("--quiet --filter label=com.docker.compose.project={name}");
-    let list = format!(
-        "docker ps --all {project}; docker volume ls {project}; docker network ls {project}; docker images --quiet {name}"
-    );
-    assert_eq!(shell(&list).await?, "");
-    Ok(())
+    assert!(fs::read_to_string(terminal.file("loss.html"))?.contains("<svg"));
+    terminal.check_project_is_removed().await
+}
+
+#[tokio::test]
+#[ignore = "needs root, Docker and Compose"]
+async fn readme_examples_work_as_printed() -> anyhow::Result<()> {
+    let terminal = Terminal::new("readme")?;
+    let compose_file = include_str!("../../docker-compose.yml");
+    fs::write(terminal.file("docker-compose.yml"), compose_file)?;
+
+    let examples = async {
+        run_table_example(&terminal).await?;
+        run_chaos_example(&terminal).await?;
+        terminal.check_project_is_removed().await
+    };
+    let outcome = examples.await;
+
+    if let Err(error) = &outcome {
+        let removed = terminal.run("weft compose down").await;
+        removed.with_context(|| format!("cannot remove the cluster after: {error:#}"))?;
+    }
+    outcome
 }
 
 #[tokio::test]
@@ -466,4 +474,93 @@ async fn until_alive(cluster: &Compose, on: &[Service], count: usize) -> anyhow:
             Observation::when(status.leader.is_some(), || "no leader".to_owned())
         })
         .await
+}
+
+async fn run_table_example(terminal: &Terminal) -> anyhow::Result<()> {
+    let example = section(README, "A table and its watch")?;
+    let [first, second] = blocks(example, "sh")[..] else {
+        anyhow::bail!("the example must have the commands of two terminals");
+    };
+    let (start, watch) = first.trim_end().rsplit_once('\n').context("no watch")?;
+    let excerpt = blocks(example, "text").pop().context("no output")?;
+    let synced = excerpt.lines().next().context("the output is empty")?;
+    let log = terminal.file("watch.log");
+    let until_printed = async |lines: &str| {
+        until("the watch prints the lines of the README", async || {
+            check_excerpt(lines, &fs::read_to_string(&log)?).map(Observation::Satisfied)
+        })
+        .await
+    };
+
+    terminal.run(start).await?;
+    let mut watch = terminal.command(watch);
+    watch.stdin(Stdio::null()).stdout(fs::File::create(&log)?);
+    // As in the README, it runs until its container is removed.
+    watch.spawn()?;
+    until_printed(synced).await?;
+    terminal.run(second).await?;
+
+    until_printed(excerpt).await
+}
+
+async fn run_chaos_example(terminal: &Terminal) -> anyhow::Result<()> {
+    let example = section(README, "Chaos test and benchmark")?;
+    let excerpt = blocks(example, "text").pop().context("no output")?;
+
+    let printed = terminal.run(&blocks(example, "sh").concat()).await?;
+
+    anyhow::ensure!(fs::read_to_string(terminal.file("loss.html"))?.contains("<svg"));
+    check_excerpt(excerpt, &printed)
+}
+
+/// A shell for the commands of the documentation, with its own directory, Compose project and image.
+struct Terminal {
+    directory: TempDir,
+    project: String,
+}
+
+impl Terminal {
+    fn new(name: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            directory: tempfile::tempdir()?,
+            project: format!("weft-{name}-{}", std::process::id()),
+        })
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn command(&self, line: &str) -> Command {
+        // The tests run as root, and the real sudo would drop the variables.
+        let functions = r#"weft() { "$WEFT" "$@"; }; sudo() { "$@"; }"#;
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!("{functions}; {line}")])
+            .current_dir(&self.directory)
+            .env("WEFT", WEFT)
+            .env("COMPOSE_PROJECT_NAME", &self.project)
+            .env("WEFT_IMAGE", &self.project);
+        shell
+    }
+
+    /// Runs each line, up to the first that fails. Returns their standard output.
+    async fn run(&self, lines: &str) -> anyhow::Result<String> {
+        let mut printed = String::new();
+        for line in lines.lines() {
+            printed += run(self.command(line), b"").await?.done()?;
+        }
+        Ok(printed)
+    }
+
+    async fn check_project_is_removed(&self) -> anyhow::Result<()> {
+        let name = &self.project;
+        let project = format!("--quiet --filter label=com.docker.compose.project={name}");
+        let list = format!(
+            "docker ps --all {project}; docker volume ls {project}; docker network ls {project}; docker images --quiet {name}"
+        );
+        let left = self.run(&list).await?;
+        anyhow::ensure!(left.is_empty(), "objects of {name} are left: {left}");
+        Ok(())
+    }
 }

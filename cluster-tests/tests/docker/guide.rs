@@ -6,10 +6,13 @@ use std::sync::{
 };
 
 use anyhow::{bail, ensure};
-use cluster_tests::cluster::{EngineHost, Engines, Observation, inside, until};
+use cluster_tests::{
+    cluster::{EngineHost, Engines, Observation, inside, until},
+    manual::blocks,
+};
 use futures_util::FutureExt;
 
-use super::{WEFT, readme::blocks, traefik::import_traefik};
+use super::{WEFT, traefik::import_traefik};
 
 const PAGE: &str = include_str!("../../../docs/three-servers.md");
 /// Gives a host its own configuration file, a `systemctl` that starts the daemon, and a `reboot` that the test completes.

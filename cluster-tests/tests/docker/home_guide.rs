@@ -1,14 +1,14 @@
 //! Runs the commands of `docs/home-and-rented.md` as printed, with a router in front of one host.
 
 use anyhow::{Context, bail, ensure};
-use cluster_tests::cluster::{
-    EngineHost, Engines, IMAGE, Namespace, NatRouter, Observation, inside, until,
+use cluster_tests::{
+    cluster::{EngineHost, Engines, IMAGE, Namespace, NatRouter, Observation, inside, until},
+    manual::blocks,
 };
 
 use super::{
     WEFT,
     guide::{prepare, run},
-    readme::blocks,
 };
 
 const PAGE: &str = include_str!("../../../docs/home-and-rented.md");

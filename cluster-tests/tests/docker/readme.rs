@@ -2,8 +2,11 @@
 
 use std::fs;
 
-use anyhow::{Context, bail, ensure};
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE};
+use anyhow::{bail, ensure};
+use cluster_tests::{
+    cluster::{EngineHost, Engines, IMAGE},
+    manual::{blocks, section},
+};
 
 use crate::WEFT;
 
@@ -23,7 +26,7 @@ async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
         host.shell(&image, &[]).await?;
     }
     let readme = fs::read_to_string(README)?;
-    let section = section(&readme, "## Docker on two hosts")?;
+    let section = section(&readme, "Docker on two hosts")?;
 
     let outcome = run_blocks(one, two, section).await;
 
@@ -55,18 +58,4 @@ async fn run_blocks(one: &EngineHost, two: &EngineHost, section: &str) -> anyhow
     let page = two.shell(request, &[]).await?;
     ensure!(blocks(section, "text") == [page.as_str()], "{page}");
     Ok(())
-}
-
-fn section<'a>(readme: &'a str, heading: &str) -> anyhow::Result<&'a str> {
-    let (_, rest) = readme.split_once(heading).context("no such heading")?;
-    Ok(rest.split("\n## ").next().unwrap_or_default())
-}
-
-/// Returns the code blocks in a language.
-pub(super) fn blocks<'a>(section: &'a str, language: &str) -> Vec<&'a str> {
-    let start = format!("```{language}\n");
-    let blocks = section.split(&start).skip(1);
-    blocks
-        .filter_map(|block| block.split("```").next())
-        .collect()
 }

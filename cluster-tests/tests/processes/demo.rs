@@ -8,7 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{CommandOutput, Observation, run, until};
+use cluster_tests::{
+    cluster::{CommandOutput, Observation, run, until},
+    manual::{blocks, check_excerpt, section},
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, geteuid},
@@ -122,6 +125,18 @@ async fn demo_finds_its_program_as_the_only_process_of_a_mount_namespace() -> an
 
     assert!(successful_steps(&ran)?.starts_with(&CONTROL_STEPS.map(String::from)));
     place.assert_empty()
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn demo_prints_the_lines_of_the_readme() -> anyhow::Result<()> {
+    let start = section(include_str!("../../../README.md"), "Install, run and test")?;
+    let excerpt = blocks(start, "text").pop().context("no output")?;
+    let place = tempfile::tempdir()?;
+
+    let ran = lab::run(lab::weft(&place, "demo")).await?;
+
+    check_excerpt(excerpt, ran.done()?)
 }
 
 #[tokio::test]
