@@ -155,6 +155,13 @@ impl MemberViews {
         None
     }
 
+    /// Returns the nodes that any other one has begun to regard as down since a time.
+    pub(super) fn regarded_down_since(&self, since_ms: u64) -> BTreeSet<usize> {
+        let changes = self.sorted(since_ms);
+        let down = changes.iter().filter(|change| change.is_down);
+        down.filter_map(|change| self.subject(change)).collect()
+    }
+
     /// Returns for each node how many others regarded it as down: the time and the new number of each change.
     pub(super) fn down_counts(&self) -> Vec<Vec<(u64, usize)>> {
         let mut observers = vec![BTreeSet::new(); self.count];

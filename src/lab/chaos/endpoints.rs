@@ -24,6 +24,7 @@ use weft_core::{
 };
 
 use super::{
+    impatience::Impatience,
     networks::{MAIN, OF_DRIVER},
     report::ChaosCheck,
     subscriber::{self, ReceivedEntry, Subscriber},
@@ -51,6 +52,7 @@ impl EndpointClients {
     /// Starts a client on each node.
     pub(super) async fn start(
         slots: &[NodeSlot],
+        impatience: &Impatience,
         seed: u64,
         limit: Duration,
     ) -> anyhow::Result<Self> {
@@ -75,6 +77,7 @@ impl EndpointClients {
             tasks.spawn(change_endpoints(
                 slot.clone(),
                 rng,
+                impatience.clone(),
                 CHANGE_INTERVAL * slots.len() as u32,
                 pause.clone(),
             ));
@@ -240,6 +243,7 @@ impl EndpointClients {
 async fn change_endpoints(
     slot: NodeSlot,
     mut rng: StdRng,
+    impatience: Impatience,
     interval: Duration,
     pause: Arc<RwLock<()>>,
 ) {
@@ -248,8 +252,9 @@ async fn change_endpoints(
         let _running = pause.read().await;
         let _life = slot.life.read().await;
         let network = if rng.random() { MAIN } else { OF_DRIVER };
+        let change = set_joined(&slot, network, rng.random_range(CHANGING), rng.random());
         // The checks ask the node for the result.
-        let _ = set_joined(&slot, network, rng.random_range(CHANGING), rng.random()).await;
+        let _ = impatience.sometimes(&mut rng, change).await;
     }
 }
 

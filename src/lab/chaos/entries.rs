@@ -22,12 +22,13 @@ use tokio::{
 use weft_api::{client::ClientError, http::types::Blob};
 
 use super::{
+    impatience::Impatience,
     networks::MAIN,
     report::{ChaosCheck, ChaosViolation},
 };
 use crate::cluster::NodeSlot;
 
-const TABLE: &str = "chaos";
+pub(super) const TABLE: &str = "chaos";
 /// Time between two writes in the whole cluster.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Limit of the keys that a client still changes.
@@ -49,6 +50,7 @@ pub(super) struct EntryClients {
 struct EntryWriter {
     slot: NodeSlot,
     rng: StdRng,
+    impatience: Impatience,
     life: u64,
     /// Number of calls, and of those that were acknowledged.
     calls: u64,
@@ -65,7 +67,7 @@ struct EntryWriter {
 
 impl EntryClients {
     /// Starts a client on each node. Each has written a permanent entry and deleted one, and the first owns the common keys.
-    pub(super) async fn start(slots: &[NodeSlot], seed: u64) -> Self {
+    pub(super) async fn start(slots: &[NodeSlot], impatience: &Impatience, seed: u64) -> Self {
         let pause = WRITE_INTERVAL * slots.len() as u32;
         let (mut writers, mut tasks) = (Vec::new(), JoinSet::new());
         for slot in slots {
@@ -77,6 +79,8 @@ impl EntryClients {
             for number in (0..COMMON_KEYS).filter(|_| slot.node == 0) {
                 writer.write_common(number).await;
             }
+            // The checks need the writes above, so only later ones are abandoned.
+            writer.impatience = impatience.clone();
             let writer = Arc::new(Mutex::new(writer));
             writers.push(writer.clone());
             tasks.spawn(async move {
@@ -155,6 +159,7 @@ impl EntryWriter {
         Self {
             rng: StdRng::seed_from_u64(seed.wrapping_add(slot.node as u64)),
             slot,
+            impatience: Impatience::new(false),
             life: 0,
             calls: 0,
             acknowledged: 0,
@@ -206,18 +211,21 @@ impl EntryWriter {
         self.calls += 1;
         let value = is_put.then(|| self.calls.to_string());
         let (client, blob) = (&self.slot.client, Blob::from(key.as_str()));
-        let result = match &value {
-            Some(value) => client.put(MAIN, TABLE, &blob, value.as_str().into()).await,
-            None => client.remove(MAIN, TABLE, &blob).await,
+        let request = async {
+            match &value {
+                Some(value) => client.put(MAIN, TABLE, &blob, value.as_str().into()).await,
+                None => client.remove(MAIN, TABLE, &blob).await,
+            }
         };
-        match result {
-            Ok(()) => {
+        let response = self.impatience.sometimes(&mut self.rng, request).await;
+        match response {
+            Some(Ok(())) => {
                 self.acknowledged += 1;
                 self.allowed.insert(key, vec![value]);
                 return true;
             }
-            Err(ClientError::NoDaemon { .. }) => {}
-            Err(_unknown) => self
+            Some(Err(ClientError::NoDaemon { .. })) => {}
+            Some(Err(_)) | None => self
                 .allowed
                 .entry(key)
                 .or_insert_with(|| vec![None])

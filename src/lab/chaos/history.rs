@@ -161,6 +161,10 @@ impl Recorder {
         u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
+    pub(super) fn now_ms(&self) -> u64 {
+        self.now() / 1_000
+    }
+
     /// Records a call that has just ended.
     pub(super) fn keep(&self, node: usize, (call, called): (Call, u64), outcome: CallResult) {
         let record = Record {

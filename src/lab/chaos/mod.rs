@@ -2,7 +2,7 @@
 //!
 //! `nemesis` applies each round of faults to the cluster, while `entries`, `endpoints`, `allocations` and `traffic` use it, and
 //! `subscriber` is a table driver of each node. `failures` checks during the faults; `run` waits for the recovery after each round, and
-//! checks then.
+//! checks then. `guarantees` has the clients and checks for the contract of tables, and `routes` abandons requests.
 //!
 //! **Invariant:** every fault is undone, the networks and local nodes are removed, and the report is written, also after an error or a
 //! signal.
@@ -13,13 +13,16 @@ mod detection;
 mod endpoints;
 mod entries;
 mod failures;
+mod guarantees;
 mod history;
 mod html;
+mod impatience;
 mod latency;
 mod linear;
 mod nemesis;
 mod networks;
 mod report;
+mod routes;
 mod run;
 mod subscriber;
 mod traffic;
@@ -52,7 +55,7 @@ use crate::{
     cluster::{LabCluster, NodeSlot},
     compose,
     conditions::{LoadMeter, ProgramBuild},
-    faults::{FaultLimits, Round, random::random_rounds, scenario},
+    faults::{FaultKind, FaultLimits, Round, random::random_rounds, scenario},
     files::{self, TomlFile},
     local::{quote, settings::NodeSettings},
     nat::NatLayout,
@@ -266,8 +269,15 @@ async fn test(
     let scenario = scenario
         .map(|path| scenario::load(path, limits))
         .transpose()?;
-    let mut faults = scenario.iter().flatten().flatten();
-    if limits.has_two_programs || faults.any(|fault| fault.program.is_some()) {
+    let faults = || scenario.iter().flatten().flatten();
+    let changes_programs = (scenario.is_none() && limits.has_two_programs)
+        || faults().any(|fault| matches!(fault.kind, FaultKind::Upgrade | FaultKind::Rollback));
+    if changes_programs {
+        let named = faults().filter_map(|fault| fault.program.as_ref());
+        report.guarantees_skipped =
+            guarantees::reason_to_skip(named.chain([&programs.first]).collect()).await;
+    }
+    if limits.has_two_programs || faults().any(|fault| fault.program.is_some()) {
         let reason =
             "the nodes change their program, and an older one refuses to start with a policy";
         report.policy_skipped = Some(reason.to_owned());

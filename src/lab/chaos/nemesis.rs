@@ -173,6 +173,9 @@ impl<'a> Nemesis<'a> {
         self.injector
             .begin(self.cluster, slot, kind, &nodes)
             .await?;
+        if let Some(begun) = self.active.get_mut(&slot) {
+            begun.report.in_effect_ms = Some(self.recorder.now_ms());
+        }
         Ok(true)
     }
 

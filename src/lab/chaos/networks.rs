@@ -22,12 +22,14 @@ use crate::{
     cluster::recovery::{RECOVERED_WITHIN, until},
 };
 
-/// The option with the number of the request that created a network; not a number for a permanent network.
+/// The option with the number of the request that created a network; not a number if the history does not cover it.
 pub(super) const REQUEST: &str = "chaos.request";
 /// The network of entries, names and traffic.
 pub(super) const MAIN: &str = "chaos";
 /// The network of the table driver.
 pub(super) const OF_DRIVER: &str = "chaos-driver";
+/// A network with enough addresses for the endpoints of all clients.
+pub(super) const WIDE: &str = "chaos-wide";
 /// The service in [`MAIN`].
 pub(super) const SERVICE: &str = "chaos-service";
 pub(super) const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 31, 250);
@@ -35,7 +37,7 @@ pub(super) const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 31, 250);
 const PERMANENT: [(&str, &str); 4] = [
     (MAIN, "198.19.0.0/19"),
     (OF_DRIVER, "198.19.96.0/19"),
-    ("chaos-wide", "198.19.32.0/19"),
+    (WIDE, "198.19.32.0/19"),
     ("chaos-narrow", "198.19.64.0/27"),
 ];
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);

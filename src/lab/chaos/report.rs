@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 
 use weft_output::Tone;
 
-use super::latency::CallLatency;
+use super::{guarantees::JudgedCases, latency::CallLatency};
 use crate::{
     conditions::{MachineLoad, ProgramBuild},
     faults::FaultKind,
@@ -68,6 +68,11 @@ pub(super) struct ChaosReport {
     pub(super) service_skipped: Option<String>,
     /// Why the network had no policy.
     pub(super) policy_skipped: Option<String>,
+    /// Why the checks of [`super::guarantees`] did not run, and no request was abandoned.
+    pub(super) guarantees_skipped: Option<String>,
+    pub(super) judged: JudgedCases,
+    /// Number of requests that the clients have given up on purpose.
+    pub(super) abandoned_requests: u64,
     pub(super) violations: Vec<ChaosViolation>,
     /// Directory with the logs of the nodes, if there are violations.
     pub(super) logs: Option<PathBuf>,
@@ -104,6 +109,9 @@ pub(super) struct FaultReport {
     /// Number of its round, from 1.
     pub(super) round: u32,
     pub(super) start_ms: u64,
+    /// From this time until `end_ms`, the fault certainly affected all victims.
+    #[serde(skip)]
+    pub(super) in_effect_ms: Option<u64>,
     pub(super) end_ms: u64,
     /// Time from the start until all nodes without a fault regarded the victims as down.
     pub(super) detected_ms: Option<u64>,
@@ -128,6 +136,10 @@ pub(super) enum ChaosCheck {
     Convergence,
     Deletions,
     Writes,
+    LastWriteWins,
+    CompleteReads,
+    CompleteWatches,
+    ReplicationOnDemand,
     Allocations,
     Endpoints,
     Failures,
@@ -166,11 +178,17 @@ impl FaultReport {
             program: None,
             round: 0,
             start_ms,
+            in_effect_ms: None,
             end_ms: start_ms,
             detected_ms: None,
             recovered_ms: None,
             false_detections: 0,
         }
+    }
+
+    /// Returns whether a node gets a new process at the end of this fault.
+    pub(super) fn restarts(&self, node: usize) -> bool {
+        self.kind.ends_processes() && self.nodes.contains(&node)
     }
 
     pub(super) fn cells(&self, nodes: &[NodeReport]) -> [String; 7] {
@@ -195,6 +213,14 @@ impl FaultReport {
 }
 
 impl ChaosReport {
+    /// Adds the error of a check as a violation.
+    pub(super) fn add_result(&mut self, check: ChaosCheck, result: anyhow::Result<()>) {
+        if let Err(error) = result {
+            self.violations
+                .push(ChaosViolation::new(check, format!("{error:#}")));
+        }
+    }
+
     /// Returns each check that ran: its statement, and its violations.
     pub(super) fn checks(&self) -> Vec<(String, Vec<&str>)> {
         let pings = self.nodes.iter().map(|node| &node.pings);
@@ -202,6 +228,7 @@ impl ChaosReport {
             (sent + of.sent, lost + of.lost_at_ms.len())
         });
         let writes = self.writes;
+        let judged = &self.judged;
         let locks = match self.allocations_checked {
             0 => String::new(),
             count => format!(" ({count} checked)"),
@@ -219,6 +246,34 @@ impl ChaosReport {
             (
                 ChaosCheck::Writes,
                 format!("no acknowledged write is lost ({writes} writes)"),
+            ),
+            (
+                ChaosCheck::LastWriteWins,
+                format!(
+                    "the last write wins ({} conflicts, {} entries of restarted nodes)",
+                    judged.conflicts, judged.restored_entries
+                ),
+            ),
+            (
+                ChaosCheck::CompleteReads,
+                format!(
+                    "reads are complete ({} reads, {} directly after a start)",
+                    judged.reads, judged.reads_after_start
+                ),
+            ),
+            (
+                ChaosCheck::CompleteWatches,
+                format!(
+                    "watches are complete ({} resumed, {} on another node)",
+                    judged.resumed_watches, judged.moved_watches
+                ),
+            ),
+            (
+                ChaosCheck::ReplicationOnDemand,
+                format!(
+                    "writes are replicated on demand ({} demands, {} impossible)",
+                    judged.demands, judged.impossible_demands
+                ),
             ),
             (
                 ChaosCheck::Allocations,
@@ -277,6 +332,10 @@ impl ChaosReport {
                 ChaosCheck::Failures => self.failures_checked > 0,
                 ChaosCheck::Recovery => self.ended_early.is_none() || has_checked_round,
                 ChaosCheck::Allocations => self.allocations_checked > 0,
+                ChaosCheck::LastWriteWins => judged.conflicts + judged.restored_entries > 0,
+                ChaosCheck::CompleteReads => judged.reads > 0,
+                ChaosCheck::CompleteWatches => judged.resumed_watches > 0,
+                ChaosCheck::ReplicationOnDemand => judged.demands > 0,
                 ChaosCheck::Service if self.service_skipped.is_some() => false,
                 ChaosCheck::Policy if self.policy_skipped.is_some() => false,
                 ChaosCheck::Service
@@ -307,6 +366,10 @@ impl ChaosReport {
         let reasons = [
             ("service", &self.service_skipped),
             ("policy", &self.policy_skipped),
+            (
+                "winner, read, watch, demand or abandoned request",
+                &self.guarantees_skipped,
+            ),
         ];
         reasons.into_iter().filter_map(|(subject, reason)| {
             let reason = reason.as_ref().filter(|_| self.has_clients)?;
@@ -329,6 +392,12 @@ impl ChaosReport {
                     .map(|message| format!("          {}", message.replace(char::is_control, " "))),
             );
         }
+        if self.abandoned_requests > 0 {
+            lines.push(format!(
+                "\nrequests that the clients gave up: {}",
+                self.abandoned_requests
+            ));
+        }
         for notice in self.skipped_notices().chain(self.early_end_notice()) {
             lines.push(format!("\n{}", Tone::Warning.paint(&notice)));
         }
@@ -350,7 +419,7 @@ pub(super) fn row(cells: &[String; 7]) -> String {
     )
 }
 
-fn seconds(millis: u64) -> String {
+pub(super) fn seconds(millis: u64) -> String {
     format!("{:.2} s", millis as f64 / 1_000.0)
 }
 

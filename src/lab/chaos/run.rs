@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use futures_util::future::OptionFuture;
-use tokio::time::sleep;
+use tokio::{task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 use weft_output::Output;
 
@@ -14,11 +14,14 @@ use super::{
     endpoints::EndpointClients,
     entries::EntryClients,
     failures::FailureMonitor,
+    guarantees::GuaranteeClients,
     history::Recorder,
+    impatience::Impatience,
     latency,
     nemesis::{Nemesis, RunPrograms},
     networks,
     report::{self, ChaosCheck, ChaosReport, ChaosViolation, FaultReport},
+    routes,
     subscriber::{Subscriber, Subscribers},
     traffic::PingTraffic,
     user_command::UserCommand,
@@ -46,6 +49,7 @@ pub(super) struct ChaosRun<'a> {
     views: MemberViews,
     traffic: PingTraffic,
     subscribers: &'a mut Subscribers,
+    impatience: Impatience,
     /// `None` with a command of the user.
     clients: Option<ChaosClients>,
 }
@@ -55,6 +59,9 @@ struct ChaosClients {
     endpoints: EndpointClients,
     allocations: AllocationClients,
     failures: FailureMonitor,
+    /// `None` if a program of the run lacks the guarantees.
+    guarantees: Option<GuaranteeClients>,
+    _routes: JoinSet<()>,
 }
 
 impl<'a> ChaosRun<'a> {
@@ -76,6 +83,7 @@ impl<'a> ChaosRun<'a> {
         let mut views = MemberViews::watch(&cluster.slots, report.nat.clone(), recorder);
         views.learn(&state.ids);
         let mut traffic = PingTraffic::new(cluster.slots.len());
+        let impatience = Impatience::new(report.guarantees_skipped.is_none());
         let mut clients = None;
         if report.has_clients {
             let permanent = networks::create(&cluster.slots).await?;
@@ -97,15 +105,30 @@ impl<'a> ChaosRun<'a> {
                 traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
             }
             let endpoints =
-                EndpointClients::start(&cluster.slots, report.seed, RECOVERED_WITHIN).await?;
-            let entries = EntryClients::start(&cluster.slots, report.seed).await;
+                EndpointClients::start(&cluster.slots, &impatience, report.seed, RECOVERED_WITHIN)
+                    .await?;
+            let entries = EntryClients::start(&cluster.slots, &impatience, report.seed).await;
             let allocations =
                 AllocationClients::start(&cluster.slots, permanent, recorder, report.seed).await;
+            let mut guarantees = None;
+            let mut routes = JoinSet::new();
+            if report.guarantees_skipped.is_none() {
+                let slots = &cluster.slots;
+                guarantees =
+                    Some(GuaranteeClients::start(slots, recorder, &impatience, report.seed).await?);
+                routes.spawn(routes::abandon_requests(
+                    slots.clone(),
+                    impatience.clone(),
+                    report.seed,
+                ));
+            }
             clients = Some(ChaosClients {
                 entries,
                 endpoints,
                 allocations,
                 failures: FailureMonitor::start(&cluster.slots, &subscribers.of_nodes),
+                guarantees,
+                _routes: routes,
             });
         }
         Ok(Self {
@@ -117,6 +140,7 @@ impl<'a> ChaosRun<'a> {
             views,
             traffic,
             subscribers,
+            impatience,
             clients,
         })
     }
@@ -223,7 +247,7 @@ impl<'a> ChaosRun<'a> {
     }
 
     async fn check_clients(&mut self) {
-        let Some(clients) = &self.clients else {
+        let Some(clients) = &mut self.clients else {
             return;
         };
         let limit = self.converge_within;
@@ -261,9 +285,10 @@ impl<'a> ChaosRun<'a> {
             (ChaosCheck::Kernels, kernels),
         ];
         for (check, result) in of_endpoints.into_iter().chain(others) {
-            if let Err(error) = result {
-                self.violate(check, &error);
-            }
+            self.report.add_result(check, result);
+        }
+        if let Some(guarantees) = &mut clients.guarantees {
+            guarantees.check(self.report, &self.views, limit).await;
         }
     }
 
@@ -284,6 +309,7 @@ impl<'a> ChaosRun<'a> {
     /// Adds what was observed during the whole run.
     fn complete_report(self) {
         self.report.calls = allocations::count(&self.recorder.records());
+        self.report.abandoned_requests = self.impatience.abandoned();
         self.report.duration_ms = self.recorder.now() / 1_000;
         self.report.latency = latency::over_time(&self.recorder.records(), self.report.duration_ms);
         for (node, sees_down) in self.report.nodes.iter_mut().zip(self.views.own_counts()) {

@@ -205,7 +205,8 @@ async fn check_each(
 
 /// Joins the namespace of a node, unless it is joined, and returns its address.
 async fn join(slot: &NodeSlot, netns: &str, has_policy: bool) -> anyhow::Result<Ipv4Addr> {
-    let (client, name) = (&slot.client, format!("chaos-ping-{}", slot.node + 1));
+    let client = &slot.client;
+    let name = endpoint_name(slot);
     let endpoint = match client.endpoint(MAIN, &name).await {
         Ok(found) => found.endpoint,
         Err(_missing) => {
@@ -320,4 +321,9 @@ async fn send(mut pinger: Pinger, report: Arc<Mutex<PingReport>>, recorder: Reco
         }
         sleep(PING_INTERVAL).await;
     }
+}
+
+/// Returns the name of the endpoint from which a node sends its traffic.
+pub(super) fn endpoint_name(slot: &NodeSlot) -> String {
+    format!("chaos-ping-{}", slot.node + 1)
 }

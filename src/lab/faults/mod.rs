@@ -117,6 +117,11 @@ impl FaultKind {
         )
     }
 
+    /// Returns whether the victims have new processes after the fault.
+    pub(crate) fn ends_processes(self) -> bool {
+        self.stops_nodes() && self != Self::Pause
+    }
+
     /// Returns whether other nodes should declare the victims down.
     pub(crate) fn is_detectable(self) -> bool {
         self.stops_nodes() || matches!(self, Self::Partition { .. })
