@@ -309,8 +309,8 @@ impl Kernel {
         if let Some(space) = self.find(network).await? {
             let mut found = link::list(&space.netlink).await?;
             if changed_links::restore_names(&space.netlink, &found).await? {
-                found = link::list(&space.netlink).await?;
                 self.changed_networks.add(network, true);
+                found = link::list(&space.netlink).await?;
             }
             self.record_names(network, &found);
             let isolates = self.features.isolates;

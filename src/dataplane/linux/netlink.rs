@@ -3,8 +3,10 @@
 //! The kernel executes a request during the system call that sends it, so the response can be read immediately. Compared to the
 //! connection of [`rtnetlink`], which builds the messages, a request wakes up no other task, several changes need one system call,
 //! and an idle connection has no task and no buffer.
+//!
+//! **Invariant:** each request begins with an empty socket, so it does not depend on how the previous one ended.
 
-use std::io;
+use std::{io, ops::ControlFlow};
 
 use bytes::BytesMut;
 use rtnetlink::{
@@ -33,8 +35,6 @@ struct NetlinkSocket {
     socket: Socket,
     /// The sequence number of the last request.
     number: u32,
-    /// The sequence number of a list whose end was not read yet. The kernel sends no other list before its end.
-    listing: Option<u32>,
 }
 
 /// The change of one kernel object.
@@ -84,11 +84,7 @@ impl Netlink {
         let socket = Socket::new(NETLINK_ROUTE)?;
         // A missing response is an error, and does not block the thread.
         socket.set_non_blocking(true)?;
-        Ok(Self(Mutex::new(NetlinkSocket {
-            socket,
-            number: 0,
-            listing: None,
-        })))
+        Ok(Self(Mutex::new(NetlinkSocket { socket, number: 0 })))
     }
 
     /// Executes a change.
@@ -141,12 +137,8 @@ impl Netlink {
     ) -> Result<(), DataplaneError> {
         let mut connection = self.0.lock().await;
         let listed = async {
-            while connection.listing.is_some() {
-                connection.read_list(drop)?;
-            }
             connection.start_list(asked)?;
-            while connection.listing.is_some() {
-                connection.read_list(&mut take)?;
+            while connection.read_list(&mut take)?.is_continue() {
                 yield_now().await;
             }
             Ok(())
@@ -158,12 +150,6 @@ impl Netlink {
     #[cfg(test)]
     pub(super) async fn count(&self) -> u32 {
         self.0.lock().await.number
-    }
-
-    /// Like [`Self::list`], but stops after the request, like a dropped future.
-    #[cfg(test)]
-    pub(super) async fn abandon(&self, asked: RouteNetlinkMessage) -> io::Result<()> {
-        self.0.lock().await.start_list(asked)
     }
 }
 
@@ -195,7 +181,6 @@ impl NetlinkSocket {
         loop {
             let response = self.receive().map_err(|error| (last, error))?;
             for message in messages(&response, |_| true) {
-                // Other responses belong to a list that was not read to its end.
                 let number = message.header.sequence_number.wrapping_sub(first);
                 let Some((number, accepted)) = usize::try_from(number)
                     .ok()
@@ -221,31 +206,25 @@ impl NetlinkSocket {
     fn start_list(&mut self, asked: RouteNetlinkMessage) -> io::Result<()> {
         let mut bytes = Vec::new();
         self.write(&mut bytes, asked, NLM_F_DUMP);
-        self.send(&bytes)?;
-        self.listing = Some(self.number);
-        Ok(())
+        self.send(&bytes)
     }
 
-    /// Reads the next part of the list.
-    fn read_list(&mut self, mut take: impl FnMut(RouteNetlinkMessage)) -> io::Result<()> {
+    /// Reads the next part of the list. Breaks at its end.
+    fn read_list(&self, mut take: impl FnMut(RouteNetlinkMessage)) -> io::Result<ControlFlow<()>> {
         let part = self.receive()?;
         for message in messages(&part, |_| true) {
-            if Some(message.header.sequence_number) != self.listing {
-                continue;
-            }
             if let NetlinkPayload::InnerMessage(element) = message.payload {
                 take(element);
             } else if let NetlinkPayload::Done(done) = message.payload {
-                self.listing = None;
-                if done.code != 0 {
-                    return Err(io::Error::from_raw_os_error(done.code.abs()));
-                }
+                return match done.code {
+                    0 => Ok(ControlFlow::Break(())),
+                    code => Err(io::Error::from_raw_os_error(code.abs())),
+                };
             } else if let NetlinkPayload::Error(response) = message.payload {
-                self.listing = None;
                 return Err(response.to_io());
             }
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Appends a request with the next sequence number.
@@ -262,8 +241,21 @@ impl NetlinkSocket {
     }
 
     fn send(&self, bytes: &[u8]) -> io::Result<()> {
+        self.discard_unread()?;
         let kernel = SocketAddr::new(0, 0);
         self.socket.send_to(bytes, &kernel, 0).map(drop)
+    }
+
+    /// Discards the responses to a request that was dropped or has failed. The kernel queues the next part of a list during each
+    /// read, so an empty socket has no unfinished list.
+    fn discard_unread(&self) -> io::Result<()> {
+        loop {
+            match self.receive() {
+                Ok(_unread) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     fn receive(&self) -> io::Result<BytesMut> {

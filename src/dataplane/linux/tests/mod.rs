@@ -1,5 +1,6 @@
 //! Tests with the real kernel. Each runs in its own namespace.
 
+mod cancellation;
 mod filters;
 mod nft_rules;
 
@@ -17,7 +18,6 @@ use nix::{
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     address::{AddressAttribute, AddressMessage},
-    neighbour::NeighbourMessage,
 };
 use tempfile::TempDir;
 
@@ -157,23 +157,6 @@ fn underlay_address_of_a_point_to_point_link_is_found() {
 
         assert!(found.is_some_and(|underlay| underlay.is_own));
         assert_eq!(kernel.underlay(Vtep(peer)).await.unwrap(), None);
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn cancelled_list_does_not_affect_the_next_one() {
-    in_a_namespace(async |place| {
-        let kernel = open(&place).await;
-        // More than the kernel sends in one message.
-        let wanted = plane(1_000, 1450);
-        reconcile(&kernel, NETWORK, &wanted).await.unwrap();
-        let space = kernel.find(NETWORK).await.unwrap().unwrap();
-        let neighbours = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-
-        space.netlink.abandon(neighbours).await.unwrap();
-
-        assert_eq!(kernel.list(NETWORK).await.unwrap(), wanted);
     });
 }
 
