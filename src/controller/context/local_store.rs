@@ -23,6 +23,9 @@ impl LocalStore {
     }
 
     /// Accesses the data file in a thread that may block.
+    ///
+    /// `work` continues if the future is dropped, and then the caller's locks no longer protect it. So a write that needs a lock or a
+    /// later step belongs in [`Context::run_in_task`](super::Context::run_in_task).
     pub(crate) async fn access<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,

@@ -12,7 +12,7 @@ pub(super) mod setup_state;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
     sync::{oneshot, watch},
@@ -156,15 +156,23 @@ impl Context {
         self.tasks.wait().await;
     }
 
-    /// Runs `work` to its end even if the caller stops waiting.
-    pub(super) async fn run_to_completion<T: Send + 'static>(
+    /// Runs `work` to its end even if the caller stops waiting. Fails only after a panic, or if the daemon stops.
+    pub(super) async fn run_in_task<T: Send + 'static>(
         &self,
-        work: impl Future<Output = Result<T, ControllerError>> + Send + 'static,
+        work: BoxFuture<'static, T>,
     ) -> Result<T, ControllerError> {
         let (sender, result) = oneshot::channel();
         let work = work.map(|result| drop(sender.send(result)));
         let task = self.tasks.spawn(work.boxed());
-        match result_of(task, result, "an operation of the controller panicked").await? {
+        result_of(task, result, "an operation of the controller panicked").await
+    }
+
+    /// As [`Self::run_in_task`], and replaces the ids in the error of `work` by names.
+    pub(super) async fn run_to_completion<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, ControllerError>> + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        match self.run_in_task(work.boxed()).await? {
             Ok(answer) => Ok(answer),
             Err(error) => Err(self.with_names(error).boxed().await),
         }

@@ -252,7 +252,7 @@ impl Controller {
                 DiagnosisQuery::Replica => encode(self.summarise_replica().await),
                 DiagnosisQuery::Entries(table) => encode(self.hash_entries(table).await),
                 DiagnosisQuery::Arrivals => encode(Ok(self.own_arrivals().await)),
-                DiagnosisQuery::Denials(networks) => encode(Ok(self.own_denials(&networks).await)),
+                DiagnosisQuery::Denials(networks) => encode(self.own_denials(&networks).await),
             }
         })
     }

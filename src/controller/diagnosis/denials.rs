@@ -44,11 +44,14 @@ impl Controller {
         Ok(DenialReport { networks, silent })
     }
 
-    pub(super) async fn own_denials(&self, networks: &[NetworkId]) -> Vec<NetworkDenials> {
+    pub(super) async fn own_denials(
+        &self,
+        networks: &[NetworkId],
+    ) -> Result<Vec<NetworkDenials>, ControllerError> {
         let mut reports = Vec::new();
         for network in networks {
-            reports.extend(self.policies.own_denials(*network).await);
+            reports.extend(self.policies.own_denials(*network).await?);
         }
-        reports
+        Ok(reports)
     }
 }

@@ -283,10 +283,7 @@ impl Controller {
 
     /// Returns the problem if the process of the published ports of a network does not respond.
     pub(super) async fn check_port_process(&self, network: NetworkId) -> Option<Finding> {
-        let ports = self.services.hosts.ports.clone();
-        let answered = self
-            .context
-            .run_to_completion(async move { Ok(ports.is_served(network).await) });
+        let answered = self.services.are_ports_served(network);
         // Its failures are in the status.
         timeout(PROCESS_WITHIN, answered).await.err()?;
         let text = "the published ports do not work, because the process weft-ports does not respond; it will be replaced";

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::sleep;
 use weft_core::{
-    model::{EndpointRecord, NetworkId},
+    model::{EndpointRecord, NetworkId, NetworkRecord},
     services::hosts::is_host,
 };
 use weft_dataplane::{Dataplane, DataplaneError, DnsServers, OpenSandbox, SandboxAttachment};
@@ -31,6 +31,17 @@ impl Controller {
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
         let network = self.context.ready_network(network).await?;
+        let this = self.clone();
+        let endpoint = endpoint.to_owned();
+        let repaired = async move { this.repair_endpoint_now(network, &endpoint).await };
+        self.context.run_in_task(Box::pin(repaired)).await?
+    }
+
+    async fn repair_endpoint_now(
+        &self,
+        network: NetworkRecord,
+        endpoint: &str,
+    ) -> Result<EndpointView, ControllerError> {
         let lock = self.locks.lock(network.id).await;
         let stored = self.endpoints.own_endpoint(&network, endpoint).await?;
         let dataplane = self

@@ -183,7 +183,13 @@ impl Networks {
     }
 
     /// Creates a network through the leader, and waits briefly until this node can use it.
-    pub async fn create(
+    pub async fn create(&self, request: CreateNetwork) -> Result<NetworkRecord, ControllerError> {
+        let this = self.clone();
+        let created = async move { this.create_now(request).await };
+        self.context.run_in_task(Box::pin(created)).await?
+    }
+
+    async fn create_now(
         &self,
         mut request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
@@ -366,6 +372,12 @@ impl Networks {
     /// endpoints in it.
     pub async fn remove(&self, network: &str) -> Result<(), ControllerError> {
         let record = self.context.network(network).await?;
+        let this = self.clone();
+        let removed = async move { this.remove_now(record).await };
+        self.context.run_in_task(Box::pin(removed)).await?
+    }
+
+    async fn remove_now(&self, record: NetworkRecord) -> Result<(), ControllerError> {
         let mut endpoints = self.context.endpoints_of(record.id).await?;
         endpoints.retain(|it| !hosts::is_host(it.node, it.record.id));
         if !endpoints.is_empty() {

@@ -123,8 +123,9 @@ impl Policies {
             return Ok(());
         }
         if let Some(mut running) = running {
-            running.task.shutdown().await;
+            // In this order, the task does not end during a write to the data file.
             running.enforcer.stop().await;
+            running.task.shutdown().await;
         }
         let cleared = async {
             if let Some(dataplane) = self.dataplane.get()
@@ -196,8 +197,16 @@ impl Policies {
     }
 
     /// Returns the denied flows that this node has recorded in a network.
-    pub(crate) async fn own_denials(&self, network: NetworkId) -> Option<NetworkDenials> {
-        Some(self.enforcer(network)?.denials().await)
+    pub(crate) async fn own_denials(
+        &self,
+        network: NetworkId,
+    ) -> Result<Option<NetworkDenials>, ControllerError> {
+        let Some(enforcer) = self.enforcer(network) else {
+            return Ok(None);
+        };
+        // The flows are deleted in the kernel before they are recorded.
+        let recorded = async move { Some(enforcer.denials().await) };
+        self.context.run_in_task(Box::pin(recorded)).await
     }
 
     /// Returns one network, or all.

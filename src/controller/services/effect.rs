@@ -145,13 +145,14 @@ impl Services {
         applied.unwrap_or(Err(late))
     }
 
+    /// Can be dropped: each step that changes the kernel or a process runs in a task of its own.
     async fn apply(&self, query: &EffectQuery) -> Result<(), String> {
         match query {
             EffectQuery::Service(key, record) => {
                 let record = record
                     .clone()
                     .filter(|record| !is_reservation(&record.spec));
-                while !self.balancers.has_applied(key, record.as_ref()).await? {
+                while !self.has_applied(key, record.as_ref()).await? {
                     sleep(CHECK_EVERY).await;
                 }
                 let is_published = record
@@ -171,8 +172,8 @@ impl Services {
                         .of_service(key)
                         .filter(|_| is_published)
                         .map_or(Ok(()), Err)?;
-                    self.balancers.has_applied(key, record.as_ref()).await?;
-                    while is_published && !self.hosts.ports.is_served(key.0).await? {
+                    self.has_applied(key, record.as_ref()).await?;
+                    while is_published && !self.are_ports_served(key.0).await? {
                         sleep(CHECK_EVERY).await;
                     }
                 }
@@ -193,6 +194,27 @@ impl Services {
                 report.of_network(*network).map_or(Ok(()), Err)
             }
         }
+    }
+
+    async fn has_applied(
+        &self,
+        key: &(NetworkId, Name),
+        record: Option<&ServiceRecord>,
+    ) -> Result<bool, String> {
+        let balancers = self.balancers.clone();
+        let key = key.clone();
+        let record = record.cloned();
+        let applied = async move { balancers.has_applied(&key, record.as_ref()).await };
+        let applied = self.context.run_in_task(applied.boxed()).await;
+        applied.map_err(|error| error.to_string())?
+    }
+
+    /// Updates the process of the published ports of a network, and returns whether it serves them.
+    pub(crate) async fn are_ports_served(&self, network: NetworkId) -> Result<bool, String> {
+        let ports = self.hosts.ports.clone();
+        let served = async move { ports.is_served(network).await };
+        let served = self.context.run_in_task(served.boxed()).await;
+        served.map_err(|error| error.to_string())?
     }
 
     async fn reconcile_hosts(&self, network: NetworkId) -> Result<HostReport, String> {

@@ -145,7 +145,7 @@ impl PublishedPorts {
     }
 
     /// Returns whether the ports of a network are served with the current backends, or why they cannot be.
-    pub(crate) async fn is_served(&self, network: NetworkId) -> Result<bool, String> {
+    pub(super) async fn is_served(&self, network: NetworkId) -> Result<bool, String> {
         let mut locked = self.lock().await;
         let state = locked.get_or_insert_default();
         self.serve(state).await;

@@ -487,7 +487,15 @@ impl AuthorityRotation {
 
     /// Trusts other authorities if they are newer than the current ones. Stores them on disk first.
     async fn adopt_authorities(&self, agreed: CommittedAuthorities) -> Result<(), ControllerError> {
-        let _one = self.trust.lock().await;
+        let this = self.clone();
+        let change = async move { this.adopt_authorities_now(agreed).await };
+        self.trust.run_change(Box::pin(change)).await?
+    }
+
+    async fn adopt_authorities_now(
+        &self,
+        agreed: CommittedAuthorities,
+    ) -> Result<(), ControllerError> {
         let credentials = self.trust.own_credentials().await?;
         if credentials.trusts_version() >= agreed.version {
             return Ok(());

@@ -249,7 +249,15 @@ impl Certificates {
 
     /// Checks a certificate, stores it, then uses it.
     async fn use_certificate(&self, certified: IssuedCertificate) -> Result<Validity, RenewError> {
-        let _one = self.trust.lock().await;
+        let this = self.clone();
+        let change = async move { this.use_certificate_now(certified).await };
+        self.trust.run_change(Box::pin(change)).await?
+    }
+
+    async fn use_certificate_now(
+        &self,
+        certified: IssuedCertificate,
+    ) -> Result<Validity, RenewError> {
         let IssuedCertificate {
             ca_cert_der,
             cert_der,

@@ -70,9 +70,18 @@ impl TrustClient {
         self.own_removal.clone()
     }
 
-    /// Excludes other changes of the credentials and the keyring.
-    pub(super) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.adopting.lock().await
+    /// Runs a change of the credentials or the keyring alone and to its end. An interrupted change would be stored but not used, and
+    /// the next one would skip it as known.
+    pub(super) async fn run_change<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        let lock = self.adopting.clone().lock_owned().await;
+        let locked = async move {
+            let _lock = lock;
+            change.await
+        };
+        self.context.run_in_task(Box::pin(locked)).await
     }
 
     /// Returns whether the authority that signed the certificate of this node was replaced.
@@ -89,7 +98,7 @@ impl TrustClient {
         self.superseded.subscribe()
     }
 
-    /// Stores credentials, then uses them. The caller must have called [`Self::lock`].
+    /// Stores credentials, then uses them. Only for a change in [`Self::run_change`].
     pub(super) async fn replace_credentials(
         &self,
         credentials: Credentials,

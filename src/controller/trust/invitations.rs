@@ -63,23 +63,30 @@ impl Controller {
         }
         let mut last = AddMemberError::NoAddress;
         for &address in addresses {
-            match invite(address, self.parts.tls.clone(), Arc::new(self.clone())).await {
-                Ok((node, name)) => {
-                    let added = AddedMember {
-                        node,
-                        name,
-                        address,
-                    };
-                    return match timeout(MEMBER_WITHIN, self.until_member(&added)).await {
-                        Ok(answered) => Ok(answered.map(|()| added)?),
-                        Err(_elapsed) => Err(AddMemberError::Silent(added.name)),
-                    };
+            let this = self.clone();
+            let added = async move { this.add_member_at(address).await };
+            match self.context.run_in_task(Box::pin(added)).await? {
+                Err(error @ AddMemberError::Invitation(InviteError::Unreachable { .. })) => {
+                    last = error;
                 }
-                Err(error @ InviteError::Unreachable { .. }) => last = error.into(),
-                Err(error) => return Err(error.into()),
+                outcome => return outcome,
             }
         }
         Err(last)
+    }
+
+    /// Must run to its end: an admitted host may be unable to reach this node until its address is added here.
+    async fn add_member_at(&self, address: SocketAddr) -> Result<AddedMember, AddMemberError> {
+        let (node, name) = invite(address, self.parts.tls.clone(), Arc::new(self.clone())).await?;
+        let added = AddedMember {
+            node,
+            name,
+            address,
+        };
+        match timeout(MEMBER_WITHIN, self.until_member(&added)).await {
+            Ok(answered) => Ok(answered.map(|()| added)?),
+            Err(_elapsed) => Err(AddMemberError::Silent(added.name)),
+        }
     }
 
     async fn until_member(&self, added: &AddedMember) -> Result<(), ControllerError> {

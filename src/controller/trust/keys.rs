@@ -329,7 +329,12 @@ impl DatagramKeys {
     /// Uses a keyring if it is newer than the current one. Stores it on disk first, so that a restart does not restore the older
     /// one. A different keyring with the same version replaces the current one, which came unsigned with the join.
     async fn adopt_ring(&self, ring: CommittedKeyring) -> Result<(), ControllerError> {
-        let _one = self.trust.lock().await;
+        let this = self.clone();
+        let change = async move { this.adopt_ring_now(ring).await };
+        self.trust.run_change(Box::pin(change)).await?
+    }
+
+    async fn adopt_ring_now(&self, ring: CommittedKeyring) -> Result<(), ControllerError> {
         let newer = ring.clone();
         let written = self.store.access(move |store| match store.identity()? {
             Some(mut identity)
