@@ -9,7 +9,7 @@ mod tasks;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Mutex, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject},
@@ -39,6 +39,10 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 
 /// Delay before the list of nodes is sent to a driver again.
 const RESEND_NODES_AFTER: Duration = Duration::from_secs(5);
+
+/// Locked during each step of a network's setup. The removal waits for it, because a plugin and the data file also execute a call that
+/// was dropped.
+type SetupStepLock = Mutex<()>;
 
 /// Attaches this node to networks: creates them in their drivers, and sends the drivers the entries of other nodes.
 #[derive(Clone)]
@@ -132,12 +136,21 @@ impl NetworkAttachments {
         let replaced = changes
             .wait_for(|new| !new.is_same(&network))
             .map(|changed| changed.is_ok());
+        let step = SetupStepLock::default();
+        let ended = async {
+            tokio::select! {
+                () = removed.cancelled() => {}
+                true = replaced => {}
+            }
+            self.context.set_setup(id, SetupState::Removing);
+            drop(step.lock().await);
+        };
         tokio::select! {
             biased;
-            () = removed.cancelled() => {}
-            true = replaced => {}
-            () = self.serve(record, &mut used) => {}
+            () = ended => {}
+            () = self.serve(record, &mut used, &step) => {}
         }
+        // The last step may have set another state.
         self.context.set_setup(id, SetupState::Removing);
         // Steps that end are boxed: otherwise the task of each network keeps their memory.
         Box::pin(self.tear_down_with_retries(&network)).await;
@@ -156,7 +169,12 @@ impl NetworkAttachments {
 
     /// Sets up the network and feeds its driver. Repeats this whenever the driver has lost its state or the record has changed.
     /// Ends only with the removal.
-    async fn serve(&self, mut record: watch::Receiver<NetworkRecord>, used: &mut AcquiredDrivers) {
+    async fn serve(
+        &self,
+        mut record: watch::Receiver<NetworkRecord>,
+        used: &mut AcquiredDrivers,
+        step: &SetupStepLock,
+    ) {
         let mut feed = Feed::new(
             self.handle.clone(),
             record.borrow().id,
@@ -166,7 +184,7 @@ impl NetworkAttachments {
         loop {
             let mut has_changed = false;
             let (network, ready) =
-                Box::pin(self.set_up_with_retries(&mut record, outdated.take())).await;
+                Box::pin(self.set_up_with_retries(&mut record, outdated.take(), step)).await;
             let network = &network;
             used.acquire(&self.registry, network).await;
             let tables = ready
@@ -200,7 +218,7 @@ impl NetworkAttachments {
                     _stopped = self.feed_plugin(&network.driver, &ready.driver) => std::future::pending().await,
                 }
             };
-            let completed = Box::pin(self.complete_setup(&ready, network, all_delivered));
+            let completed = Box::pin(self.complete_setup(&ready, network, all_delivered, step));
             let sandboxes = async {
                 tokio::select! {
                     () = self.leave_with_sandboxes(&*ready.driver, network) => {}
@@ -228,10 +246,12 @@ impl NetworkAttachments {
         &self,
         record: &mut watch::Receiver<NetworkRecord>,
         outdated: Option<CancellationToken>,
+        step: &SetupStepLock,
     ) -> (NetworkRecord, ReadyDriver) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
+            let running = step.lock().await;
             let network = record.borrow_and_update().clone();
             let is_update = outdated
                 .as_ref()
@@ -246,6 +266,7 @@ impl NetworkAttachments {
                     self.context.set_setup(network.id, state);
                 }
             }
+            drop(running);
             backoff.wait().await;
         }
     }
@@ -293,8 +314,9 @@ impl NetworkAttachments {
         ready: &ReadyDriver,
         network: &NetworkRecord,
         all_delivered: oneshot::Receiver<()>,
+        step: &SetupStepLock,
     ) {
-        self.restore_with_retries(ready, network).await;
+        self.restore_with_retries(ready, network, step).await;
         let completed = async {
             // A driver without tables of interest receives no entries.
             let _ = all_delivered.await;
@@ -308,11 +330,20 @@ impl NetworkAttachments {
 
     /// Restores the stored endpoints in the driver. The network is ready after the first attempt. Ends at the latest with the
     /// driver's session, but never within a step.
-    async fn restore_with_retries(&self, ready: &ReadyDriver, network: &NetworkRecord) {
+    async fn restore_with_retries(
+        &self,
+        ready: &ReadyDriver,
+        network: &NetworkRecord,
+        step: &SetupStepLock,
+    ) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         let faults = self.context.faults().reporter();
-        let restore = || self.restore_endpoints(&*ready.driver, network, &log, &faults);
+        let restore = || async {
+            let _running = step.lock().await;
+            self.restore_endpoints(&*ready.driver, network, &log, &faults)
+                .await
+        };
         let mut all = restore().await;
         if !ready.session.is_cancelled() {
             self.context.set_setup(network.id, SetupState::Ready);
