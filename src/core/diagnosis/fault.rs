@@ -76,6 +76,8 @@ pub enum FaultCode {
     NotRouted,
     /// The tunnels to a node lose packets.
     Tunnel,
+    /// The entries of a network do not arrive, so this node refuses to read its tables.
+    NotSynced,
 }
 
 /// The object that has a fault.
@@ -151,7 +153,7 @@ impl FaultCode {
             Self::MemberAddress | Self::OwnAddress | Self::Path | Self::AddressFamily => {
                 Check::Address
             }
-            Self::Restore | Self::External | Self::Disconnected => Check::State,
+            Self::Restore | Self::External | Self::Disconnected | Self::NotSynced => Check::State,
             Self::Mtu => Check::Mtu,
             Self::DuplicateAddress
             | Self::PluginMissing

@@ -29,7 +29,7 @@ pub use record::{
     MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord, PolicyRecord,
     Subnet, TableEntry,
 };
-pub(crate) use revisions::RevisedEvents;
+pub(crate) use revisions::{RevisedEvents, first_revision};
 pub(crate) use schema::{as_text, strings};
 pub use service::{
     ContainerLabels, HostRecord, PORTS_MAX, Port, PortError, PortMapping, PortProtocol,

@@ -2,13 +2,19 @@
 
 use std::collections::VecDeque;
 
-use super::Boot;
+use super::{Boot, NodeId, mix};
 
-/// Revisions reserved per second of uptime. Boot numbers grow by at least one per second.
-const REVISIONS_PER_SECOND: u64 = 1 << 20;
+/// The lowest revision at which a history begins. Releases before 0.5.0 use only lower ones.
+const FIRST_MIN: u64 = 1 << 52;
+/// Number of revisions at which a history can begin. As many remain below 2^53, so a revision is exact as a double.
+const FIRST_COUNT: u64 = 1 << 51;
 
-// Revisions must also be exact in languages that store all numbers as doubles.
-const _: () = assert!(u32::MAX as u64 * REVISIONS_PER_SECOND < 1 << 53);
+/// Returns the revision at which a history begins: a random one, so that a revision of another history is not valid in it. With
+/// 2^14 stored events, the chance of that is 2^-37.
+pub(crate) fn first_revision(node: NodeId, boot: Boot, seed: u64) -> u64 {
+    let random = mix(mix(mix(seed) ^ node.0) ^ u64::from(boot.0));
+    FIRST_MIN + random % FIRST_COUNT
+}
 
 /// The newest events of one program start, each with a revision. The state of a watcher is the revision of the last event that it has
 /// seen, so a slow watcher needs no memory.
@@ -20,12 +26,11 @@ pub(crate) struct RevisedEvents<T> {
 }
 
 impl<T> RevisedEvents<T> {
-    /// Creates an empty list. Its revisions are higher than those of all former starts, so that a watcher from a former start must
-    /// list again.
-    pub(crate) fn of_boot(boot: Boot) -> Self {
+    /// Creates an empty list that begins at a revision.
+    pub(crate) fn new(first: u64) -> Self {
         Self {
             events: VecDeque::new(),
-            newest: u64::from(boot.0) * REVISIONS_PER_SECOND,
+            newest: first,
         }
     }
 

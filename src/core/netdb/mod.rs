@@ -19,7 +19,7 @@
 //! and the decisions of Raft.
 //!
 //! - Order: if several owners have written a key, the entry with the greatest ([`Hlc`], owner) among the shown logs
-//!   is visible.
+//!   is visible. An entry keeps its timestamp when a new generation writes it again.
 //! - Visibility: an entry is visible iff its owner is alive, attached in that epoch, and in that generation
 //!   (`logs/owners.rs`). Change events are computed from the visible values before and after an update.
 //! - Merge: a log advances only from one signed head to a later one (`logs/mod.rs`), so replicas converge. Log entries
@@ -276,6 +276,12 @@ impl NetDb {
         self.sync.states()
     }
 
+    /// Returns whether the initial sync of a network has ended; `None` if this node does not carry it.
+    pub(crate) fn is_synced(&self, network: NetworkId) -> Option<bool> {
+        self.store.replica(network)?;
+        Some(self.sync.is_synced(network))
+    }
+
     /// Returns the live nodes attached to a network, including this node.
     pub fn attached(&self, network: NetworkId) -> impl Iterator<Item = NodeId> {
         self.store.owners().attached(network)
@@ -444,6 +450,14 @@ impl NetDb {
         let id = self.barriers.start(now.instant, write, lagging, deadline);
         self.barriers.finish(self.store.owners(), now.instant);
         id
+    }
+
+    /// Returns the other live members that have acknowledged this node's log in a network up to an entry number.
+    #[doc(hidden)]
+    pub fn acknowledged(&self, network: NetworkId, seq: u64) -> impl Iterator<Item = NodeId> {
+        self.attached(network).filter(move |node| {
+            *node != self.store.our_id() && self.store.progress(network, *node) >= seq
+        })
     }
 
     /// Returns the next finished barrier.

@@ -1,10 +1,7 @@
 //! Republishes own entries with timestamps in the future, which were written while this node's clock was ahead.
 //!
-//! Such entries win every conflict until the time that they show, and release 0.1.0 rejects them until then, together
-//! with the log that contains them.
-//!
-//! An attachment has no conflicts, and writing it again replaces the log of its network: other nodes miss the entries for a moment.
-//! So attachments are written again only for nodes of release 0.1.0.
+//! Release 0.1.0 rejects such entries until the time that they show, together with the log that contains them. Without a node of that
+//! release, an entry keeps its timestamp: a new one could change which entry of a key wins.
 
 use super::{ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, attach_keys::attached_network};
 use crate::model::{NetworkId, Now};
@@ -18,26 +15,17 @@ impl NetDb {
 
     /// Sets whether a member may reject timestamps in the future.
     pub fn set_peers_reject_future(&mut self, rejects: bool) {
-        let clock = &mut self.store.clock;
-        if rejects {
-            clock.newest_own = clock
-                .newest_own
-                .max(clock.tolerated.take().unwrap_or_default());
-        } else {
-            clock.tolerated.get_or_insert_default();
-        }
+        self.store.clock.peers_reject_future = rejects;
     }
 
     /// Writes this node's entries again if some of them have timestamps in the future.
     pub(super) fn republish_future_entries(&mut self, now: Now) {
-        let wall = self.store.clock.corrected(now.wall);
-        if !self.store.clock.newest_own.is_too_far_ahead(wall) {
+        let clock = &self.store.clock;
+        let wall = clock.corrected(now.wall);
+        if !clock.peers_reject_future || !clock.newest_own.is_too_far_ahead(wall) {
             return;
         }
         let newest = std::mem::take(&mut self.store.clock.newest_own);
-        if let Some(tolerated) = &mut self.store.clock.tolerated {
-            *tolerated = newest.max(*tolerated);
-        }
         let mut written = 0;
         // The cluster scope is the first network. It contains the attachments, and they identify the other logs.
         for network in self.store.networks() {
@@ -64,9 +52,6 @@ impl NetDb {
         let wall = self.store.clock.corrected(now.wall);
         let mut entries = self.store.entries(&log);
         entries.retain(|entry| entry.written.is_too_far_ahead(wall));
-        if self.store.clock.tolerated.is_some() {
-            entries.retain(|entry| entry.table.as_str() != ATTACH_TABLE);
-        }
         for entry in &entries {
             let (table, key, value) = (&entry.table, &entry.key, &entry.value);
             let network = attached_network(key.as_bytes(), log.owner);
@@ -85,11 +70,17 @@ impl NetDb {
         let Some(former) = self.store.our_log(network) else {
             return Ok(());
         };
+        let wall = self.store.clock.corrected(now.wall);
         let entries = self.store.entries(&former);
         let made = self.write_attachment(now, network)?;
         let log = self.store.attach_again(network, made);
         for entry in entries.iter().filter(|entry| entry.value.is_some()) {
-            self.append_entry(now, log, &entry.table, &entry.key, entry.value.as_ref())?;
+            let value = entry.value.as_ref();
+            if entry.written.is_too_far_ahead(wall) {
+                self.append_entry(now, log, &entry.table, &entry.key, value)?;
+            } else {
+                self.append_entry_at(now, log, &entry.table, &entry.key, value, entry.written)?;
+            }
         }
         self.store.drop_former_log(&former);
         Ok(())

@@ -13,7 +13,9 @@ use super::{
     message::LogEntry,
 };
 use crate::{
-    model::{Generation, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
+    model::{
+        Generation, Hlc, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value,
+    },
     wire::codec,
 };
 
@@ -42,13 +44,24 @@ impl NetDb {
         value: &Value,
         mode: PutMode,
     ) -> Result<WriteId, WriteError> {
+        let written = self.prepare_put(now, address, mode)?;
+        self.put_at(now, address, value, written)
+    }
+
+    /// The first step of [`Self::put`]: checks the mode, and returns the timestamp for the entry.
+    ///
+    /// It is later than that of each entry which other owners have for the key, whatever their clocks show. So an owner that is down
+    /// does not replace the new value when it returns.
+    pub(crate) fn prepare_put(
+        &mut self,
+        now: Now,
+        address: (NetworkId, &TableName, &Key),
+        mode: PutMode,
+    ) -> Result<Hlc, WriteError> {
         let (network, table, key) = address;
-        let log = self
-            .store
-            .our_log(network)
-            .ok_or(WriteError::NotAttached(network))?;
         let replica = self.store.replica(network);
-        let owner = replica.and_then(|replica| replica.owner(table.as_str(), key.as_bytes()));
+        let replica = replica.ok_or(WriteError::NotAttached(network))?;
+        let owner = replica.owner(table.as_str(), key.as_bytes());
         match (mode, owner) {
             (PutMode::Create, Some(owner)) => return Err(WriteError::AlreadyExists { owner }),
             (PutMode::Update, None) => return Err(WriteError::NotFound),
@@ -58,7 +71,26 @@ impl NetDb {
             (PutMode::Create | PutMode::Upsert, None)
             | (PutMode::Update | PutMode::Upsert, Some(_)) => {}
         }
-        self.write(now, log, table, key, Some(value))
+        let hidden = replica.newest_of_others(self.store.our_id(), table.as_str(), key.as_bytes());
+        let earliest = Hlc(hidden.map_or(0, |hidden| hidden.0.saturating_add(1)));
+        Ok(self.store.clock.tick(now.wall).max(earliest))
+    }
+
+    /// The second step of [`Self::put`]: writes an entry with a given timestamp, also if a later one of another owner hides it.
+    pub(crate) fn put_at(
+        &mut self,
+        now: Now,
+        address: (NetworkId, &TableName, &Key),
+        value: &Value,
+        written: Hlc,
+    ) -> Result<WriteId, WriteError> {
+        let (network, table, key) = address;
+        let log = self
+            .store
+            .our_log(network)
+            .ok_or(WriteError::NotAttached(network))?;
+        self.begin_log(now, log)?;
+        self.append_entry_at(now, log, table, key, Some(value), written)
     }
 
     /// Deletes an entry of this node, even if an entry of another owner hides it. On an error no state was changed.
@@ -125,10 +157,16 @@ impl NetDb {
         key: &Key,
         value: Option<&Value>,
     ) -> Result<WriteId, WriteError> {
+        self.begin_log(now, log)?;
+        self.append_entry(now, log, table, key, value)
+    }
+
+    /// Makes this node's certificate the first entry of its log in the cluster scope.
+    fn begin_log(&mut self, now: Now, log: LogId) -> Result<(), WriteError> {
         if log.network == NetworkId::CLUSTER && self.store.position(&log).0 == 0 {
             self.publish_identity(now)?;
         }
-        self.append_entry(now, log, table, key, value)
+        Ok(())
     }
 
     pub(super) fn append_entry(
@@ -139,7 +177,20 @@ impl NetDb {
         key: &Key,
         value: Option<&Value>,
     ) -> Result<WriteId, WriteError> {
-        let write = self.store.append(now, log, table, key, value)?;
+        let written = self.store.clock.tick(now.wall);
+        self.append_entry_at(now, log, table, key, value, written)
+    }
+
+    pub(super) fn append_entry_at(
+        &mut self,
+        now: Now,
+        log: LogId,
+        table: &TableName,
+        key: &Key,
+        value: Option<&Value>,
+        written: Hlc,
+    ) -> Result<WriteId, WriteError> {
+        let write = self.store.append(now, log, table, key, value, written)?;
         self.push_new_entries(now.instant);
         Ok(write)
     }

@@ -112,7 +112,7 @@ impl Node {
         self.member_lists.next = Some(now + LIST_TIMEOUT);
     }
 
-    /// Adds the members and marks all networks as synced. For the first node of a simulation.
+    /// Adds the members and marks all networks as synced. For the first node of a cluster.
     pub fn mark_synced(&mut self, now: Now, members: Vec<MemberUpdate>) {
         self.apply_final_member_list(now.instant, members);
         self.process_outputs(now);

@@ -10,6 +10,7 @@
 
 mod backlog;
 mod clock_offsets;
+mod completeness;
 mod io;
 mod member_list;
 mod paths;
@@ -37,7 +38,7 @@ use self::{
 };
 use super::{
     membership::{Identity, MemberStatus, MemberUpdate, Membership, MembershipEvent},
-    model::{Boot, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
+    model::{Boot, Hlc, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
     netdb::{
         BarrierId, CallId, EntryView, NetDb, PutMode, RejectReason, StreamCall, WriteError, WriteId,
     },
@@ -70,6 +71,7 @@ pub const MEMBERS_REQUEST: &[u8] = &[MEMBERS];
 
 /// The state machine of one cluster node: membership, network DB and watch history.
 pub struct Node {
+    started: Instant,
     sealer: Sealer,
     opener: Opener,
     versions: PeerVersions,
@@ -118,6 +120,7 @@ impl Node {
             rejoin: 0,
         };
         Self {
+            started: now.instant,
             sealer: Sealer::new(cluster, node, boot, &keyring),
             opener: Opener::new(cluster, node, keyring).reading_up_to(versions.newest()),
             versions,
@@ -127,7 +130,7 @@ impl Node {
             membership: Membership::new(membership, identity, seed, now.instant),
             netdb: NetDb::new(netdb, (node, generation), signer, netdb_seed, now),
             stale: StaleEntries::new(node),
-            history: ChangeHistory::of_boot(boot),
+            history: ChangeHistory::new(node, boot, netdb_seed),
             backlog: Backlog::default(),
             delays: PropagationDelays::default(),
             ready: VecDeque::new(),
@@ -516,6 +519,31 @@ impl Node {
         let written = self.netdb.put(now, address, value, mode);
         self.process_outputs(now);
         written
+    }
+
+    /// The first step of [`Self::put`], for an entry that is stored on disk: checks the mode, and returns the timestamp.
+    #[doc(hidden)]
+    pub fn prepare_put(
+        &mut self,
+        now: Now,
+        address: (NetworkId, &TableName, &Key),
+        mode: PutMode,
+    ) -> Result<Hlc, WriteError> {
+        self.netdb.prepare_put(now, address, mode)
+    }
+
+    /// The second step, which is repeated after each restart: writes the entry with that timestamp.
+    #[doc(hidden)]
+    pub fn put_at(
+        &mut self,
+        now: Now,
+        address: (NetworkId, &TableName, &Key),
+        value: &Value,
+        written: Hlc,
+    ) -> Result<WriteId, WriteError> {
+        let write = self.netdb.put_at(now, address, value, written);
+        self.process_outputs(now);
+        write
     }
 
     /// Deletes an entry owned by this node.

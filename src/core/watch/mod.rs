@@ -5,7 +5,7 @@
 //! older than the history, it gets an error and must list the entries again.
 
 use crate::{
-    model::{Boot, Key, NetworkId, RevisedEvents, TableName, Value},
+    model::{Boot, Key, NetworkId, NodeId, RevisedEvents, TableName, Value, first_revision},
     netdb::EntryChange,
 };
 
@@ -47,7 +47,7 @@ pub enum EntryScope {
 /// A change with its revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RevisedChange {
-    /// Revision: grows by one with each change. Revisions of different nodes are not comparable.
+    /// Revision: grows by one with each change. Revisions of different nodes or starts are not comparable.
     pub revision: u64,
     /// The change.
     pub change: EntryChange,
@@ -79,11 +79,20 @@ pub struct ChangeHistory {
 }
 
 impl ChangeHistory {
-    /// Creates the history of one program start. Its revisions are higher than those of all former starts, so that a
-    /// watcher from a former start must list again.
+    /// Creates the history of one start of a node. It rejects the revisions of other histories.
+    pub(crate) fn new(node: NodeId, boot: Boot, seed: u64) -> Self {
+        Self::beginning_at(first_revision(node, boot, seed))
+    }
+
+    /// Creates a history with predictable revisions, which are higher than those of former starts. Another node may use the same ones.
     pub fn of_boot(boot: Boot) -> Self {
+        const REVISIONS_PER_BOOT: u64 = 1 << 20;
+        Self::beginning_at(u64::from(boot.0) * REVISIONS_PER_BOOT)
+    }
+
+    fn beginning_at(revision: u64) -> Self {
         Self {
-            changes: RevisedEvents::of_boot(boot),
+            changes: RevisedEvents::new(revision),
             bytes: 0,
         }
     }
@@ -173,10 +182,7 @@ fn weight(change: &EntryChange) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        model::{Hlc, NodeId},
-        netdb::EntryChangeKind,
-    };
+    use crate::{model::Hlc, netdb::EntryChangeKind};
 
     #[test]
     fn watcher_receives_each_matching_change_once_in_order() {
@@ -267,6 +273,21 @@ mod tests {
                 .since(after.revision() - 5, &WatchFilter::default(), 100)
                 .is_ok()
         );
+    }
+
+    #[test]
+    fn revision_of_another_node_start_or_copy_is_rejected() {
+        let mut history = ChangeHistory::new(NodeId(1), Boot(1), 1);
+        for n in 0..1_000 {
+            history.record(change(1, n));
+        }
+
+        for (node, boot, seed) in [(2, 1, 1), (1, u32::MAX, 1), (1, 1, 2)] {
+            let other = ChangeHistory::new(NodeId(node), Boot(boot), seed).revision();
+
+            assert!(history.since(other, &WatchFilter::default(), 1).is_err());
+            assert!(other < 1 << 53);
+        }
     }
 
     #[test]

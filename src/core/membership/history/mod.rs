@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{Identity, MemberStatus, MemberUpdate, SwimMember, table::MemberTable};
-use crate::model::{Boot, Instant, NodeId, RevisedEvents};
+use crate::model::{Instant, NodeId, RevisedEvents};
 
 /// Maximum number of transitions per member. At the limit, the oldest is dropped and counted.
 pub const MEMBER_TRANSITIONS_MAX: usize = 64;
@@ -147,10 +147,10 @@ pub(super) struct TransitionLog {
 }
 
 impl TransitionLog {
-    /// Creates the history of one program start. Its revisions are higher than those of all former starts.
-    pub(super) fn of_boot(boot: Boot) -> Self {
+    /// Creates the history of one program start.
+    pub(super) fn new(first_revision: u64) -> Self {
         Self {
-            recent: RevisedEvents::of_boot(boot),
+            recent: RevisedEvents::new(first_revision),
             members: BTreeMap::new(),
             superseded: BTreeSet::new(),
             expired: BTreeMap::new(),

@@ -1,7 +1,7 @@
 //! Which transitions are stored, and what is dropped at the limits.
 
 use super::*;
-use crate::membership::Membership;
+use crate::{membership::Membership, model::Boot};
 
 fn identity(node: u64, boot: u32, rejoin: u16) -> Identity {
     Identity {
@@ -150,7 +150,7 @@ fn each_change_has_a_transition_type() {
 
 #[test]
 fn member_history_keeps_newest_and_counts_dropped() {
-    let mut history = TransitionLog::of_boot(Boot(0));
+    let mut history = TransitionLog::new(0);
     history.suspect(8);
     for _ in 0..MEMBER_TRANSITIONS_MAX + 10 {
         history.suspect(7);
@@ -170,7 +170,7 @@ fn member_history_keeps_newest_and_counts_dropped() {
 
 #[test]
 fn limit_drops_oldest_but_keeps_last_transition_of_each_member() {
-    let mut history = TransitionLog::of_boot(Boot(0));
+    let mut history = TransitionLog::new(0);
     let members = 1_000;
     for _ in 0..MEMBER_TRANSITIONS_MAX {
         for node in 0..members {

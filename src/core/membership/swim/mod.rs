@@ -36,7 +36,7 @@ use super::{
     table::MemberTable,
     timer_queue::TimerQueue,
 };
-use crate::model::{Instant, NodeId};
+use crate::model::{Instant, NodeId, first_revision};
 
 /// Capacity that the empty event queue keeps.
 const EVENTS_KEPT: usize = 64;
@@ -114,7 +114,7 @@ impl Swim {
             config,
             own: OwnState::new(identity),
             table: MemberTable::default(),
-            history: TransitionLog::of_boot(identity.boot),
+            history: TransitionLog::new(first_revision(identity.node, identity.boot, seed)),
             timers: TimerQueue::new(),
             events: VecDeque::new(),
             probe: CurrentProbe::default(),

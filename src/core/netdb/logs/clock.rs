@@ -10,8 +10,8 @@ pub(crate) struct WriteClock {
     pub(crate) offset: i64,
     /// The greatest timestamp of this node's entries.
     pub(crate) newest_own: Hlc,
-    /// While all members accept timestamps in the future: the greatest one that an attachment may have kept.
-    pub(crate) tolerated: Option<Hlc>,
+    /// Whether a member may reject timestamps in the future.
+    pub(crate) peers_reject_future: bool,
 }
 
 impl WriteClock {
@@ -20,7 +20,7 @@ impl WriteClock {
             latest: Hlc::default().tick(wall),
             offset: 0,
             newest_own: Hlc::default(),
-            tolerated: None,
+            peers_reject_future: true,
         }
     }
 
@@ -34,14 +34,15 @@ impl WriteClock {
         self.latest
     }
 
-    /// Returns the timestamp for the next write.
-    pub(super) fn next(&self, wall: UnixMillis) -> Hlc {
-        self.latest.tick(self.corrected(wall))
+    /// Returns the timestamp for a new write.
+    pub(crate) fn tick(&mut self, wall: UnixMillis) -> Hlc {
+        self.latest = self.latest.tick(self.corrected(wall));
+        self.latest
     }
 
-    /// Records a write with the timestamp from [`Self::next`].
+    /// Records a write of this node.
     pub(super) fn record_write(&mut self, written: Hlc) {
-        self.latest = written;
+        self.observe(written);
         self.newest_own = self.newest_own.max(written);
     }
 

@@ -59,7 +59,9 @@ use super::{
     rejection::RejectCounters,
 };
 use crate::{
-    model::{Generation, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
+    model::{
+        Generation, Hlc, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value,
+    },
     wire::signature::Signer,
 };
 
@@ -352,8 +354,8 @@ impl LogStore {
         table: &TableName,
         key: &Key,
         value: Option<&Value>,
+        written: Hlc,
     ) -> Result<WriteId, WriteError> {
-        let written = self.clock.next(now.wall);
         let replica = self.replicas.get_mut(&log.network);
         let replica = replica.ok_or(WriteError::NotAttached(log.network))?;
         let at = replica

@@ -374,6 +374,15 @@ impl Replica {
         Some(owner)
     }
 
+    /// Returns the greatest timestamp that other owners than `me` have for a key. It includes the logs that are hidden.
+    pub(crate) fn newest_of_others(&self, me: NodeId, table: &str, key: &[u8]) -> Option<Hlc> {
+        let versions = self.find(table, key)?.versions.as_slice().iter();
+        versions
+            .filter(|version| version.value.is_some() && self.logs[version.log].id.owner != me)
+            .map(|version| version.written)
+            .max()
+    }
+
     fn find(&self, table: &str, key: &[u8]) -> Option<&KeyRecord> {
         let table = self.tables.find(table)?;
         self.keys.get((table, key))

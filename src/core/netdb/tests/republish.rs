@@ -45,7 +45,7 @@ fn entries_from_the_future_are_published_again_when_the_clock_is_corrected() {
 }
 
 #[test]
-fn entries_stay_visible_while_they_are_published_again_unless_a_peer_rejects_the_future() {
+fn entries_are_published_again_only_if_a_peer_rejects_the_future() {
     let mut net = with_fast_clock();
     let epochs = |net: &TestNetwork| -> Vec<u64> {
         let logs = net.dbs[&1].view_logs().into_iter().map(|log| log.log);
@@ -62,6 +62,31 @@ fn entries_stay_visible_while_they_are_published_again_unless_a_peer_rejects_the
 
     assert_eq!(tolerated, before);
     assert_ne!(epochs(&net), before);
+    assert_eq!(net.seen(1, "a").as_deref(), Some("1"));
+}
+
+#[test]
+fn takeover_wins_against_an_absent_owner_whose_clock_was_ahead() {
+    let mut net = with_fast_clock();
+    for db in net.dbs.values_mut() {
+        db.set_peers_reject_future(false);
+    }
+    let stored = net.dbs[&2].get(APP, table().as_str(), b"a").unwrap();
+    net.down(2);
+    net.put(1, "a", "new");
+
+    net.restart(2, 2);
+    net.attach([2], APP);
+    let db = net.dbs.get_mut(&2).unwrap();
+    db.set_peers_reject_future(false);
+    let address = (APP, &stored.table, &stored.key);
+    db.put_at(net.now, address, &stored.value, stored.written)
+        .unwrap();
+    net.run(Duration::from_secs(3));
+
+    assert_eq!(net.seen(1, "a").as_deref(), Some("new"));
+    assert_eq!(net.seen(2, "a").as_deref(), Some("new"));
+    net.delete(1, "a").unwrap();
     assert_eq!(net.seen(1, "a").as_deref(), Some("1"));
 }
 
