@@ -9,7 +9,10 @@ use std::{
 use redb::TableDefinition;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-use super::{Store, StoreError, StoredEndpoint, container_engine, intent};
+use super::{
+    Store, StoreError, StoredEndpoint, container_engine, intent,
+    write_times::{ENDPOINT_TIMES, WriteTimes},
+};
 use crate::core::{
     model::{EndpointId, EndpointRecord, Name, NetworkId, UnixMillis},
     wire::codec,
@@ -149,9 +152,26 @@ impl Store {
         })
     }
 
-    /// Stores an endpoint with its entries, and replaces the previous version.
+    /// Returns the times of an endpoint's entries.
+    #[doc(hidden)]
+    pub fn endpoint_times(&self, id: EndpointId) -> Result<WriteTimes, StoreError> {
+        self.read(|transaction| WriteTimes::read(&transaction.open_table(ENDPOINT_TIMES)?, id.0))
+    }
+
+    /// Stores an endpoint with its entries, and replaces the previous version. The entries have no time.
     pub fn put_endpoint(&self, endpoint: &StoredEndpoint) -> Result<(), StoreError> {
+        self.put_timed_endpoint(endpoint, &WriteTimes::default())
+    }
+
+    /// As [`Self::put_endpoint`], with the times of the published entries.
+    #[doc(hidden)]
+    pub fn put_timed_endpoint(
+        &self,
+        endpoint: &StoredEndpoint,
+        times: &WriteTimes,
+    ) -> Result<(), StoreError> {
         let written = self.change(|transaction| {
+            times.write(transaction, ENDPOINT_TIMES, endpoint.record.id.0)?;
             let mut table = transaction.open_table(ENDPOINTS)?;
             table.insert(endpoint.record.id.0, codec::encode(endpoint).as_slice())?;
             intent::remove_intents(transaction, endpoint.record.id)
@@ -164,6 +184,7 @@ impl Store {
     pub fn remove_endpoint(&self, id: EndpointId) -> Result<(), StoreError> {
         let written = self.change(|transaction| {
             transaction.open_table(ENDPOINTS)?.remove(id.0)?;
+            transaction.open_table(ENDPOINT_TIMES)?.remove(id.0)?;
             container_engine::forget_sandbox(transaction, id)
         });
         self.endpoint_index
@@ -178,6 +199,9 @@ impl Store {
     ) -> Result<(), StoreError> {
         let written = self.change(|transaction| {
             transaction.open_table(ENDPOINTS)?.remove(record.id.0)?;
+            transaction
+                .open_table(ENDPOINT_TIMES)?
+                .remove(record.id.0)?;
             container_engine::forget_sandbox(transaction, record.id)?;
             container_engine::remember_former(transaction, record, now)
         });

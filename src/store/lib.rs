@@ -10,6 +10,7 @@ mod container_engine;
 mod containers;
 mod decisions;
 mod endpoints;
+mod entries;
 mod error;
 mod fault_point;
 mod file;
@@ -20,6 +21,7 @@ mod own_label_keys;
 mod policies;
 mod record;
 mod used_ports;
+mod write_times;
 
 /// A disk that fails on request, for tests. The program does not refer to it, so the linker omits it.
 #[expect(clippy::unwrap_used, reason = "a test may panic")]
@@ -41,13 +43,12 @@ use redb::{
 
 use self::{
     endpoints::{ENDPOINTS, IndexCache},
+    entries::ENTRIES,
     fault_point::FaultPoint,
     file::{DataFile, META},
 };
 use crate::core::{
-    model::{
-        Boot, ClusterId, Generation, Key, Labels, NetworkId, NodeId, TableEntry, TableName, Value,
-    },
+    model::{Boot, ClusterId, Generation, Labels, Name, NodeId},
     wire::codec,
 };
 
@@ -60,15 +61,15 @@ pub use fault_point::FaultSide;
 pub use file::FILE_NAME;
 pub use intent::{AddressIntent, NetworkIntent};
 pub use record::{NodeIdentity, StoredEndpoint};
-
-/// Table entries that were written through the API, by (network, table, key).
-const ENTRIES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("weft_entries");
+#[doc(hidden)]
+pub use write_times::WriteTimes;
 
 const IDENTITY: &str = "identity";
 const STARTS: &str = "starts";
 const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
 const ACROSS_NAT: &str = "across_nat";
+const FORMER_NAMES: &str = "former_names";
 const LEFT: &str = "left";
 const CREATED: &str = "created";
 
@@ -150,52 +151,6 @@ impl Store {
         })
     }
 
-    /// Returns the table entries that were written through the API and belong to no endpoint.
-    pub fn entries(&self) -> Result<Vec<(NetworkId, TableEntry)>, StoreError> {
-        self.read(|transaction| {
-            let table = transaction.open_table(ENTRIES)?;
-            let mut entries = Vec::new();
-            for row in table.iter()? {
-                let (address, value) = row?;
-                let (network, table, key) = codec::decode(address.value())?;
-                let value = Value::new(value.value());
-                let value = value.map_err(|limit| StorageFault::Corrupt(limit.to_string()))?;
-                entries.push((network, TableEntry { table, key, value }));
-            }
-            Ok(entries)
-        })
-    }
-
-    /// Stores such an entry, and replaces the previous value.
-    pub fn put_entry(&self, network: NetworkId, entry: &TableEntry) -> Result<(), StoreError> {
-        self.change(|transaction| {
-            let mut table = transaction.open_table(ENTRIES)?;
-            let address = codec::encode(&(network, &entry.table, &entry.key));
-            table.insert(address.as_slice(), entry.value.as_bytes())?;
-            Ok(())
-        })
-    }
-
-    /// Removes such an entry, if it exists.
-    pub fn remove_entry(
-        &self,
-        network: NetworkId,
-        table: &TableName,
-        key: &Key,
-    ) -> Result<(), StoreError> {
-        #[cfg(any(debug_assertions, feature = "mutations"))]
-        if self.fault_point.keeps_removed_entries() {
-            return Ok(());
-        }
-        self.change(|transaction| {
-            let address = codec::encode(&(network, table, key));
-            transaction
-                .open_table(ENTRIES)?
-                .remove(address.as_slice())?;
-            Ok(())
-        })
-    }
-
     /// Returns the stored list of members, in the encoding of the caller.
     pub fn members(&self) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|transaction| {
@@ -231,6 +186,18 @@ impl Store {
         self.set_meta(ACROSS_NAT, &codec::encode(&members.to_vec()))
     }
 
+    /// Returns the names of members that were removed.
+    #[doc(hidden)]
+    pub fn former_names(&self) -> Result<Vec<(NodeId, Name)>, StoreError> {
+        Ok(self.meta(FORMER_NAMES)?.unwrap_or_default())
+    }
+
+    /// Stores these names, and replaces the previous ones. Earlier releases ignore them.
+    #[doc(hidden)]
+    pub fn set_former_names(&self, names: &[(NodeId, Name)]) -> Result<(), StoreError> {
+        self.set_meta(FORMER_NAMES, &codec::encode(&names.to_vec()))
+    }
+
     /// Returns the cluster that this node has left last.
     pub fn left(&self) -> Result<Option<ClusterId>, StoreError> {
         self.meta(LEFT)
@@ -258,6 +225,7 @@ impl Store {
             meta.remove(MEMBERS)?;
             meta.remove(LABELS)?;
             meta.remove(ACROSS_NAT)?;
+            meta.remove(FORMER_NAMES)?;
             meta.remove(CREATED)?;
             meta.remove(policies::POLICIES)?;
             Ok(())
@@ -349,6 +317,7 @@ impl Store {
 fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(ENDPOINTS)?;
     transaction.open_table(ENTRIES)?;
+    write_times::open_tables(transaction)?;
     intent::create_tables(transaction)?;
     containers::create_table(transaction)?;
     own_label_keys::create_table(transaction)?;

@@ -10,7 +10,10 @@ use super::{
     *,
 };
 use crate::core::{
-    model::{ClusterId, EndpointId, EndpointRecord, Mac, Name, NodeId, Prefix, UnixMillis},
+    model::{
+        ClusterId, EndpointId, EndpointRecord, Key, Mac, Name, NetworkId, NodeId, Prefix,
+        TableEntry, TableName, UnixMillis, Value,
+    },
     wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
 
