@@ -87,7 +87,10 @@ pub use members::versions::reads_actions;
 pub use members::voters::{
     VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait,
 };
-pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransition};
+#[doc(hidden)]
+pub use members::watch::StateOrLabels;
+pub use members::watch::{MemberLabels, MemberWatch, MemberWatchEvent};
+pub use members::{MemberWithHistory, NamedTransition};
 pub use networks::default_pools::PoolInUse;
 #[doc(hidden)]
 pub use networks::update::PLUGIN_UPDATE_CAPABILITY;

@@ -1,17 +1,19 @@
 //! The start of the controller: it publishes the stored entries, then runs the background tasks of the services.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
-    model::{NetworkId, NodeRecord, TableEntry},
+    model::{NetworkId, NodeRecord},
     tables::NODES,
 };
 use weft_raft::ClusterLogUpdate;
-use weft_store::StoredEndpoint;
-use weft_transport::Stopped;
+use weft_transport::{PutError, Stopped};
 
 use super::{
     Controller, ControllerError, Restores, context::pending_removals::FIRST_RETRY, status::VERSION,
@@ -32,6 +34,7 @@ impl Controller {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().forward_cluster_log(updates).boxed());
         tasks.spawn(self.attachments.clone().feed_cluster_tables().boxed());
+        tasks.spawn(self.members.clone().follow_former_records().boxed());
         // The comparison with the leader's state needs these.
         tasks.extend([
             self.members.clone().follow_leader().boxed(),
@@ -123,7 +126,7 @@ impl Controller {
 
     /// Publishes the stored entries again, then marks the node as ready. Other nodes see no change.
     async fn restore_entries(&self) -> Result<(), ControllerError> {
-        let endpoints = self.restore_network_entries().await?;
+        let entries = self.restore_network_entries().await?;
         let record = NodeRecord {
             name: self.context.own_name().clone(),
             version: VERSION.to_owned(),
@@ -133,16 +136,16 @@ impl Controller {
         // The node counts as ready when its name is published, so this entry is the last one.
         published.push(NODES.entry(&self.context.node(), &record));
         for entry in published {
-            self.put_until_done(NetworkId::CLUSTER, entry).await?;
+            let handle = &self.parts.handle;
+            put_until_done(|| handle.put_entry_deferred(NetworkId::CLUSTER, entry.clone())).await?;
         }
         self.parts.handle.ready().await?;
-        tracing::info!(endpoints, "restored entries from disk");
+        self.tables.mark_restored();
+        tracing::info!(entries, "restored entries from disk");
         Ok(())
     }
 
-    /// Publishes the stored endpoints and table entries. Returns the number of endpoints.
-    ///
-    /// The API already serves requests. Without the locks, an entry that is removed meanwhile would be published again, and stay.
+    /// Publishes the stored endpoints and table entries. Returns the number of entries.
     async fn restore_network_entries(&self) -> Result<usize, ControllerError> {
         let networks = self.store.access(|store| {
             let endpoints = store.endpoints()?.into_iter().map(|it| it.record.network);
@@ -153,48 +156,54 @@ impl Controller {
         if !networks.is_empty() {
             self.restores.until_compared().await;
         }
-        let mut locks = Vec::new();
+        let mut count = 0;
         for network in networks {
-            locks.push(self.locks.lock(network).await);
+            count += self.restore_network(network).await?;
         }
-        let endpoints = self.store.access(|store| store.endpoints()).await?;
-        for endpoint in endpoints.iter().filter(|endpoint| endpoint.joined) {
-            self.parts.handle.attach(endpoint.record.network).await?;
-            self.write_until_done(endpoint).await?;
-        }
-        for (network, entry) in self.store.access(|store| store.entries()).await? {
-            self.parts.handle.attach(network).await?;
-            self.put_until_done(network, entry).await?;
-        }
-        Ok(endpoints.len())
+        Ok(count)
     }
 
-    async fn write_until_done(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
-        while let Err(error) = self.publisher.write(endpoint).await {
-            if !is_transient(error)? {
-                break;
-            }
-            tokio::time::sleep(FIRST_RETRY).await;
+    /// Publishes the stored entries of a network with their stored times, so that the same values win as before.
+    ///
+    /// The API already serves requests. Without the lock, an entry that is removed meanwhile would be published again, and stay.
+    async fn restore_network(&self, network: NetworkId) -> Result<usize, ControllerError> {
+        let _lock = self.locks.lock(network).await;
+        let mut entries = self.publisher.stored_entries(network).await?;
+        entries.extend(
+            self.store
+                .access(move |store| store.timed_entries(network))
+                .await?,
+        );
+        // Several endpoints may have the same key.
+        let mut newest = BTreeMap::new();
+        for (entry, written) in &entries {
+            let time = newest.entry((&entry.table, &entry.key)).or_insert(written);
+            *time = written.max(*time);
         }
-        Ok(())
+        let handle = &self.parts.handle;
+        if !entries.is_empty() {
+            handle.attach(network).await?;
+        }
+        for timed @ (entry, written) in &entries {
+            if newest[&(&entry.table, &entry.key)] == written {
+                put_until_done(|| handle.put_timed(network, vec![timed.clone()], true)).await?;
+            }
+        }
+        Ok(newest.len())
     }
+}
 
-    async fn put_until_done(
-        &self,
-        network: NetworkId,
-        entry: TableEntry,
-    ) -> Result<(), ControllerError> {
-        loop {
-            let put = self.parts.handle.put_entry_deferred(network, entry.clone());
-            let Err(error) = put.await else {
-                return Ok(());
-            };
-            if !is_transient(error.into())? {
-                return Ok(());
-            }
-            tokio::time::sleep(FIRST_RETRY).await;
+async fn put_until_done<F>(put: impl Fn() -> F) -> Result<(), ControllerError>
+where
+    F: Future<Output = Result<(), PutError>>,
+{
+    while let Err(error) = put().await {
+        if !is_transient(error.into())? {
+            break;
         }
+        tokio::time::sleep(FIRST_RETRY).await;
     }
+    Ok(())
 }
 
 /// Waits until a task panics. Other tasks end only when the node stops.

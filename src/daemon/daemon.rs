@@ -218,6 +218,9 @@ impl Daemon {
         held.map_err(anyhow::Error::from)?;
         let tcp = streams_thread.adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
         let tcp = tcp.map_err(anyhow::Error::from)?;
+        if is_new && remembered.is_empty() {
+            handle.mark_founded().await.map_err(anyhow::Error::from)?;
+        }
         known_members::restore(&handle, remembered).await?;
         let streams = RaftStreams::new(handle.clone(), dialer.clone());
         let removed = streams.removed();

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::{stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent},
-    model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
+    model::{Hlc, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, NodeStreamError, PropagationDelays},
     paths::PathPlan,
@@ -149,18 +149,48 @@ impl Handle {
         entries: Vec<TableEntry>,
         more_follow: bool,
     ) -> Result<(), PutError> {
-        let command = if more_follow {
-            LoopCommand::WriteDeferred
-        } else {
-            LoopCommand::Write
-        };
-        let written = self.submit(command, move |node, now| {
+        let written = self.submit(write_command(more_follow), move |node, now| {
             entries
                 .iter()
                 .try_for_each(|TableEntry { table, key, value }| {
                     node.put(now, (network, table, key), value, PutMode::Upsert)
                         .map(drop)
                 })
+        });
+        Ok(written.await??)
+    }
+
+    /// Checks that this node may write these entries, and returns their timestamp for [`Self::put_timed`].
+    #[doc(hidden)]
+    pub async fn prepare_put(
+        &self,
+        network: NetworkId,
+        entries: Vec<TableEntry>,
+        mode: PutMode,
+    ) -> Result<Hlc, PutError> {
+        let prepared = self.ask(move |node, now| {
+            entries.iter().try_fold(Hlc::default(), |latest, entry| {
+                let written = node.prepare_put(now, (network, &entry.table, &entry.key), mode);
+                written.map(|written| written.max(latest))
+            })
+        });
+        Ok(prepared.await??)
+    }
+
+    /// As [`Self::put_all`], for entries that are stored with their timestamps. A later entry of another node hides one, but does not
+    /// prevent it.
+    #[doc(hidden)]
+    pub async fn put_timed(
+        &self,
+        network: NetworkId,
+        entries: Vec<(TableEntry, Hlc)>,
+        more_follow: bool,
+    ) -> Result<(), PutError> {
+        let written = self.submit(write_command(more_follow), move |node, now| {
+            entries.iter().try_for_each(|(entry, written)| {
+                let address = (network, &entry.table, &entry.key);
+                node.put_at(now, address, &entry.value, *written).map(drop)
+            })
         });
         Ok(written.await??)
     }
@@ -264,6 +294,27 @@ impl Handle {
         let sent = self.commands.send(command).await;
         sent.map_err(|_stopped| Stopped)?;
         Ok((version, ended.await.map_err(|_stopped| Stopped)?))
+    }
+
+    /// Returns the other live members that have acknowledged this node's log in a network up to an entry number.
+    #[doc(hidden)]
+    pub async fn acknowledged(&self, network: NetworkId, seq: u64) -> Result<Vec<NodeId>, Stopped> {
+        self.ask(move |node, _| node.netdb().acknowledged(network, seq).collect())
+            .await
+    }
+
+    /// Marks the first node of a new cluster as synced. Otherwise reads on all nodes would wait for a peer that is.
+    #[doc(hidden)]
+    pub async fn mark_founded(&self) -> Result<(), Stopped> {
+        self.ask(|node, now| node.mark_synced(now, Vec::new()))
+            .await
+    }
+
+    /// See [`Node::is_complete`].
+    #[doc(hidden)]
+    pub async fn is_complete(&self, network: NetworkId) -> Result<bool, Stopped> {
+        self.ask(move |node, now| node.is_complete(now.instant, network))
+            .await
     }
 
     /// Returns a receiver for the synchronisation state of each attached network.
@@ -428,6 +479,14 @@ impl Handle {
     ) -> Result<Result<Vec<u8>, NodeStreamError>, Stopped> {
         self.ask(move |node, now| node.handle_stream(now, from, &request))
             .await
+    }
+}
+
+fn write_command(more_follow: bool) -> fn(Task) -> LoopCommand {
+    if more_follow {
+        LoopCommand::WriteDeferred
+    } else {
+        LoopCommand::Write
     }
 }
 

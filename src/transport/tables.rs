@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::{Handle, PutError, Stopped, Watcher, WatcherEvent};
 use crate::core::{
-    model::{Key, NetworkId, NodeId, TableEntry},
+    model::{Key, Labels, Name, NetworkId, NodeId, TableEntry},
     netdb::{EntryChange, EntryChangeKind, EntryView, PutMode, RemovalReason, SyncState},
-    tables::{Row, RowError, Table, TableKey, TableRecord},
+    tables::{LABELS, NETWORKS, NODES, Row, RowError, Table, TableKey, TableRecord},
     watch::RevisedChange,
 };
 
@@ -107,6 +107,31 @@ impl Handle {
         });
         let rows = read_all(table, &entries.await?).into_iter();
         Ok(rows.map(|row| (row.key, row.record)).collect())
+    }
+
+    /// Returns the name and the labels of a node; `None` while it is down or starting, and its labels are therefore unknown.
+    #[doc(hidden)]
+    pub async fn published_labels(&self, of: NodeId) -> Result<Option<(Name, Labels)>, Stopped> {
+        self.ask(move |node, _| {
+            let get = |table, key: Key| node.netdb().get(NetworkId::CLUSTER, table, key.as_bytes());
+            let own = read_all(NODES, get(NODES.as_str(), NODES.key(&of)).as_slice()).pop()?;
+            let labels = read_all(LABELS, get(LABELS.as_str(), LABELS.key(&of)).as_slice()).pop();
+            let labels = labels.map(|row| row.record.labels).unwrap_or_default();
+            Some((own.record.name, labels))
+        })
+        .await
+    }
+
+    /// Returns whether the history contains all changes after a revision, and a network is older than they are.
+    #[doc(hidden)]
+    pub async fn can_resume(&self, network: NetworkId, after: u64) -> Result<bool, Stopped> {
+        let mut filter = NETWORKS.filter();
+        filter.prefix = NETWORKS.key(&network).as_bytes().to_vec();
+        let since = self.ask(move |node, _| node.history().since(after, &filter, usize::MAX));
+        Ok(since.await?.is_ok_and(|batch| {
+            let mut changes = batch.changes.iter();
+            changes.all(|revised| revised.change.kind != EntryChangeKind::Created)
+        }))
     }
 
     /// Creates or replaces an entry of this node.

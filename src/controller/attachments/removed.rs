@@ -67,7 +67,7 @@ impl NetworkAttachments {
         Ok(())
     }
 
-    /// If the id of a network meant another one before, deletes that one from this node. Binds the endpoints of earlier releases.
+    /// If the id of a network meant another one before, deletes that one from this node. Binds the data of earlier releases.
     pub(super) async fn bind(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
         let (id, record) = (network.id, network.clone());
         match self
@@ -79,11 +79,14 @@ impl NetworkAttachments {
             Some(_other) => self.forget_network(id).await?,
             None => {}
         }
-        if self.store.own_endpoints(id).await?.is_empty() {
-            return Ok(());
-        }
+        let has_endpoints = !self.store.own_endpoints(id).await?.is_empty();
         self.store
-            .access(move |store| store.bind_network(&record))
+            .access(move |store| {
+                if has_endpoints || !store.timed_entries(id)?.is_empty() {
+                    store.bind_network(&record)?;
+                }
+                Ok(())
+            })
             .await
     }
 

@@ -12,6 +12,9 @@ use weft_core::{
 
 use crate::{Context, ControllerError};
 
+/// Interval at which a barrier is repeated while too few members are alive.
+const REPEAT_EVERY: Duration = Duration::from_millis(50);
+
 /// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Applied {
@@ -75,6 +78,30 @@ impl Context {
     ) -> Result<Applied, ControllerError> {
         let network = self.network(network).await?;
         self.barrier(network.id, limit).await
+    }
+
+    /// Repeats a barrier until at least `min_nodes` other members have acknowledged it. Also returns their number, which may be lower
+    /// after `limit`.
+    pub(crate) async fn counted_barrier(
+        &self,
+        network: NetworkId,
+        limit: Duration,
+        min_nodes: usize,
+    ) -> Result<(Applied, usize), ControllerError> {
+        let deadline = self.now() + limit;
+        let left = || deadline.saturating_duration_since(self.now());
+        loop {
+            let applied = self.barrier(network, left()).await?;
+            let mut nodes = self
+                .handle
+                .acknowledged(network, applied.version.seq)
+                .await?;
+            nodes.retain(|node| applied.lacking.iter().all(|lacking| lacking.node != *node));
+            if nodes.len() >= min_nodes || left().is_zero() {
+                return Ok((applied, nodes.len()));
+            }
+            tokio::time::sleep(REPEAT_EVERY.min(left())).await;
+        }
     }
 
     /// Waits for all earlier changes. While a removal is still pending, no member counts as up to date.

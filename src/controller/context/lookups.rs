@@ -67,13 +67,7 @@ impl Context {
             .iter()
             .map(|record| (record.name.to_string(), record.id));
         self.network_ids.send_replace(ids.collect());
-        let by_name = |record: &&NetworkRecord| record.name.as_str() == wanted;
-        let by_id = |record: &&NetworkRecord| record.id.to_string() == wanted;
-        let found = records
-            .iter()
-            .find(by_name)
-            .or_else(|| records.iter().find(by_id));
-        let found = found.cloned();
+        let found = select_network(&records, wanted).cloned();
         found.ok_or_else(|| ControllerError::NoSuchNetwork(wanted.to_owned()))
     }
 
@@ -131,6 +125,19 @@ impl Context {
         let rows = self.handle.rows(NODES).await?.into_iter();
         Ok(rows.map(|row| (row.key, row.record)).collect())
     }
+}
+
+/// Selects a network by name, or else by id.
+pub(crate) fn select_network<'a>(
+    records: &'a [NetworkRecord],
+    wanted: &str,
+) -> Option<&'a NetworkRecord> {
+    let by_name = records.iter().find(|record| record.name.as_str() == wanted);
+    by_name.or_else(|| {
+        records
+            .iter()
+            .find(|record| record.id.to_string() == wanted)
+    })
 }
 
 pub(crate) fn has_address(record: &EndpointRecord, network: NetworkId, address: IpAddr) -> bool {

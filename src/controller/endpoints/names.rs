@@ -74,7 +74,7 @@ impl Endpoints {
             let now = with_names(before, names, &taken);
             let name = now.record.name.clone();
             if now != *before {
-                if let Err(error) = self.publisher.publish_names(before, now).await {
+                if let Err(error) = self.publisher.update(before, &now).await {
                     taken.insert(before.record.name.clone());
                     failure.get_or_insert(error);
                     continue;

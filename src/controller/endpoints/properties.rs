@@ -114,7 +114,7 @@ impl Endpoints {
         };
         let mut now = before.clone();
         change(&mut now);
-        self.publisher.publish_names(&before, now).await
+        self.publisher.update(&before, &now).await
     }
 }
 

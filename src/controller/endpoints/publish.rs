@@ -10,12 +10,15 @@ use std::{
 use tokio::task::JoinSet;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
-    model::{EndpointId, EndpointRecord, TableEntry},
-    tables::{ENDPOINTS, READINESS, describes_endpoints, has_reserved_prefix},
+    model::{EndpointId, EndpointRecord, Hlc, NetworkId, TableEntry, TableName},
+    netdb::PutMode,
+    tables::{
+        ENDPOINTS, OVERLAY_PEERS, READINESS, describes_endpoints, has_reserved_prefix, is_reserved,
+    },
 };
 use weft_dataplane::defects;
 use weft_dns::SandboxDns;
-use weft_store::StoredEndpoint;
+use weft_store::{StoredEndpoint, WriteTimes};
 use weft_transport::{Backoff, Handle, Stopped};
 
 use crate::{
@@ -106,7 +109,10 @@ impl EntryPublisher {
         if let Some(check) = self.address_checks().get_mut(&endpoint) {
             check.missing = missing;
         }
-        self.write(&stored).await?;
+        if stored.joined {
+            let entry = record_entry(&stored.record, missing);
+            self.handle.put_entry(network, entry).await?;
+        }
         if let Some(address) = missing {
             tracing::info!(%network, %endpoint, %address, "address not published: the container does not have it");
         }
@@ -128,9 +134,7 @@ impl EntryPublisher {
             return Ok(stored);
         }
         let now = created(stored.clone());
-        let written = now.clone();
-        self.store
-            .access(move |store| store.put_endpoint(&written))
+        self.store_endpoint(now.clone(), WriteTimes::default())
             .await?;
         self.sandbox_dns.leave(stored.record.id);
         self.address_checks().remove(&stored.record.id);
@@ -147,64 +151,177 @@ impl EntryPublisher {
         now: StoredEndpoint,
     ) -> Result<(), ControllerError> {
         check_tables(&now)?;
-        let record = now.clone();
-        self.store
-            .access(move |store| store.put_endpoint(&record))
-            .await?;
-        if let Err(error) = self.write(&now).await {
-            self.retract(before).await;
-            self.retract(&now).await;
-            let created = created(now);
-            self.store
-                .access(move |store| store.put_endpoint(&created))
+        let updated = self.update(before, &now).await;
+        if updated.is_err() && before.joined {
+            self.store_endpoint(created(now), WriteTimes::default())
                 .await?;
-            return Err(error);
+            self.retract(before).await;
         }
-        self.remove_stale(before, &now).await;
-        Ok(())
+        updated
     }
 
-    /// Removes the outdated entries of an endpoint from the database.
-    async fn remove_stale(&self, before: &StoredEndpoint, now: &StoredEndpoint) {
-        let wanted = entry_keys(now);
-        let stale = entry_keys(before)
-            .into_iter()
-            .filter(|place| !wanted.contains(place));
-        self.remove_all(stale.collect()).await;
-    }
-
-    /// Writes an endpoint with new names or properties. If they are rejected, it keeps the previous ones.
-    pub(super) async fn publish_names(
+    /// Replaces an endpoint on disk, then in the database. After an error, both have the previous version.
+    pub(super) async fn update(
         &self,
         before: &StoredEndpoint,
-        now: StoredEndpoint,
+        now: &StoredEndpoint,
     ) -> Result<(), ControllerError> {
-        let record = now.clone();
-        self.store
-            .access(move |store| store.put_endpoint(&record))
-            .await?;
-        if let Err(error) = self.write(&now).await {
-            let record = before.clone();
-            self.store
-                .access(move |store| store.put_endpoint(&record))
+        let former_times = self.times(before).await?;
+        let times = self.assign_times(before, &former_times, now).await?;
+        self.store_endpoint(now.clone(), times.clone()).await?;
+        let written = self.write_difference(before, now, &times).await;
+        if written.is_err() {
+            self.store_endpoint(before.clone(), former_times.clone())
                 .await?;
-            return Err(error);
+            self.write_difference(now, before, &former_times).await?;
         }
-        self.remove_stale(before, &now).await;
+        written
+    }
+
+    async fn store_endpoint(
+        &self,
+        endpoint: StoredEndpoint,
+        times: WriteTimes,
+    ) -> Result<(), ControllerError> {
+        self.store
+            .access(move |store| store.put_timed_endpoint(&endpoint, &times))
+            .await
+    }
+
+    async fn times(&self, endpoint: &StoredEndpoint) -> Result<WriteTimes, ControllerError> {
+        if !endpoint.joined {
+            return Ok(WriteTimes::default());
+        }
+        let id = endpoint.record.id;
+        self.store
+            .access(move |store| store.endpoint_times(id))
+            .await
+    }
+
+    /// Returns the times for the entries of a changed endpoint. Fails if another node has the key of a new one.
+    ///
+    /// A shared key keeps the time of the join also with a new value: a driver may return another one after each restart.
+    async fn assign_times(
+        &self,
+        before: &StoredEndpoint,
+        former_times: &WriteTimes,
+        now: &StoredEndpoint,
+    ) -> Result<WriteTimes, ControllerError> {
+        let former_entries = entries(before, None);
+        let mut times = WriteTimes::default();
+        let mut new = Vec::new();
+        for entry in entries(now, None) {
+            let kept = former_entries.iter().find(|former| {
+                (&former.table, &former.key) == (&entry.table, &entry.key)
+                    && (former.value == entry.value || may_share_keys(&entry.table))
+            });
+            match kept {
+                Some(former) => times.insert(&entry, former_times.of(former)),
+                None => new.push(entry),
+            }
+        }
+        if !new.is_empty() {
+            let network = now.record.network;
+            let written = self
+                .handle
+                .prepare_put(network, new.clone(), PutMode::Upsert)
+                .await?;
+            for entry in &new {
+                times.insert(entry, written);
+            }
+        }
+        Ok(times)
+    }
+
+    /// Writes the new and the changed entries of an endpoint to the database, and removes its outdated ones.
+    async fn write_difference(
+        &self,
+        before: &StoredEndpoint,
+        now: &StoredEndpoint,
+        times: &WriteTimes,
+    ) -> Result<(), ControllerError> {
+        let network = now.record.network;
+        let missing = self.missing_address(now.record.id);
+        let published = entries(before, missing);
+        let mut changed = timed_entries(now, missing, times);
+        changed.retain(|(entry, _)| !published.contains(entry));
+        for (entry, written) in &mut changed {
+            let place = (network, entry.table.clone(), entry.key.clone());
+            self.removals.cancel(&place);
+            // An endpoint that has joined later keeps the key.
+            if before.joined
+                && let Some(newest) = self.newest_stored(&place).await?
+            {
+                (*entry, *written) = newest;
+            }
+        }
+        let more_follow = self.locks.has_waiters(network);
+        self.handle.put_timed(network, changed, more_follow).await?;
+
+        let wanted = entry_keys(now);
+        let mut outdated = entry_keys(before);
+        outdated.retain(|place| !wanted.contains(place));
+        self.remove_all(outdated).await;
         Ok(())
     }
 
-    /// Writes the entries of a joined endpoint to the database.
-    pub(crate) async fn write(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
-        let network = endpoint.record.network;
-        let entries = entries(endpoint, self.missing_address(endpoint.record.id));
-        for entry in &entries {
-            let place = (network, entry.table.clone(), entry.key.clone());
-            self.removals.cancel(&place);
+    /// Returns the entries of all joined endpoints of a network with their times, in the order of their publication.
+    pub(crate) async fn stored_entries(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<(TableEntry, Hlc)>, ControllerError> {
+        let mut all = Vec::new();
+        for endpoint in self.store.own_endpoints(network).await? {
+            let missing = self.missing_address(endpoint.record.id);
+            all.extend(timed_entries(
+                &endpoint,
+                missing,
+                &self.times(&endpoint).await?,
+            ));
         }
-        let more_follow = self.locks.has_waiters(network);
-        let handle = &self.handle;
-        Ok(handle.put_all(network, entries, more_follow).await?)
+        Ok(all)
+    }
+
+    /// Returns the newest entry that the joined endpoints of this node have for a key which they may share.
+    async fn newest_stored(
+        &self,
+        place: &Place,
+    ) -> Result<Option<(TableEntry, Hlc)>, ControllerError> {
+        let (network, table, key) = place.clone();
+        if !may_share_keys(&table) {
+            return Ok(None);
+        }
+        let found = self.store.query_endpoints(move |own| {
+            let joined = own.of_network(network).filter(|endpoint| endpoint.joined);
+            let found = joined.filter_map(|endpoint| {
+                let mut entries = endpoint.entries.iter();
+                let entry = entries.rfind(|entry| entry.key == key && entry.table == table)?;
+                Some((endpoint.clone(), entry.clone()))
+            });
+            found.collect::<Vec<_>>()
+        });
+        let mut timed = Vec::new();
+        for (endpoint, entry) in found.await? {
+            let written = self.times(&endpoint).await?.of(&entry);
+            timed.push((entry, written));
+        }
+        Ok(timed.into_iter().max_by_key(|(_, written)| *written))
+    }
+
+    /// Removes an entry, or replaces it by that of another endpoint with the same key. Returns `false` if it must be retried.
+    async fn remove(&self, place: &Place) -> bool {
+        let replaced = match self.newest_stored(place).await {
+            Ok(None) => return remove_entry(&self.handle, place).await,
+            Ok(Some(other)) => {
+                let put = self.handle.put_timed(place.0, vec![other], false);
+                put.await.map_err(ControllerError::from)
+            }
+            Err(error) => Err(error),
+        };
+        if let Err(error) = &replaced {
+            tracing::warn!(?place, %error, "cannot remove a table entry, retrying");
+        }
+        replaced.is_ok()
     }
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
@@ -218,7 +335,7 @@ impl EntryPublisher {
     async fn remove_all(&self, places: Vec<Place>) {
         let mut failed = Vec::new();
         for place in places {
-            if !remove_entry(&self.handle, &place).await {
+            if !self.remove(&place).await {
                 failed.push(place);
             }
         }
@@ -236,7 +353,7 @@ impl EntryPublisher {
                 for place in removals.pending() {
                     let _lock = self.locks.lock(place.0).await;
                     // A join may have written the entry again while this task waited for the lock.
-                    if removals.contains(&place) && remove_entry(&self.handle, &place).await {
+                    if removals.contains(&place) && self.remove(&place).await {
                         removals.cancel(&place);
                     }
                 }
@@ -261,14 +378,35 @@ fn entries(endpoint: &StoredEndpoint, missing: Option<IpAddr>) -> Vec<TableEntry
     if !endpoint.joined {
         return Vec::new();
     }
-    let mut record = endpoint.record.clone();
-    let all = endpoint.record.addresses();
-    let mut present = all.filter(|prefix| Some(prefix.0.addr()) != missing);
-    (record.address, record.second) = (present.next(), present.next());
-    let record = ENDPOINTS.entry(&record.id, &record);
     // Publish the record with the name last: a node that resolves the name then has the forwarding entry.
     let others = endpoint.entries.iter().cloned();
-    others.chain([record]).collect()
+    others
+        .chain([record_entry(&endpoint.record, missing)])
+        .collect()
+}
+
+fn record_entry(complete: &EndpointRecord, missing: Option<IpAddr>) -> TableEntry {
+    let mut record = complete.clone();
+    let all = complete.addresses();
+    let mut present = all.filter(|prefix| Some(prefix.0.addr()) != missing);
+    (record.address, record.second) = (present.next(), present.next());
+    ENDPOINTS.entry(&record.id, &record)
+}
+
+/// As [`entries`], with the time of each one. The stored times are those of the complete entries.
+fn timed_entries(
+    endpoint: &StoredEndpoint,
+    missing: Option<IpAddr>,
+    times: &WriteTimes,
+) -> Vec<(TableEntry, Hlc)> {
+    let complete = entries(endpoint, None);
+    let times = complete.iter().map(|entry| times.of(entry));
+    entries(endpoint, missing).into_iter().zip(times).collect()
+}
+
+/// Returns whether two endpoints may have the same key in a table. In the built-in ones, the key is the id of the endpoint.
+fn may_share_keys(table: &TableName) -> bool {
+    !is_reserved(table) && !OVERLAY_PEERS.is(table)
 }
 
 /// Returns the keys of an endpoint's entries in the order of their removal: the record with the name first.

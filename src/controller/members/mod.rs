@@ -1,29 +1,27 @@
 //! Cluster members: list, history with reasons, and a stream of changes.
 
+mod former;
 mod labels;
 mod leader;
 pub(super) mod paths;
 pub(super) mod reachability;
 pub(super) mod versions;
 pub(super) mod voters;
+pub(super) mod watch;
 
-use std::{collections::BTreeMap, sync::Arc, vec};
+use std::{collections::BTreeMap, sync::Arc};
 
-use tokio::sync::watch;
 use weft_core::{
     membership::TransitionCause,
     model::{Labels, Name, NodeId},
     tables::{MEMBERS, NODES},
 };
 use weft_raft::Raft;
-use weft_transport::{self as runtime, Handle, MembershipView, Stopped};
+use weft_transport::{self as runtime, Handle, MembershipView};
 
 use super::{
     Context, ControllerError, Dependencies, NamedMember, context::local_store::LocalStore,
 };
-
-/// Maximum number of transitions to read at once.
-const EXAMINED_MAX: usize = 512;
 
 /// A state change of a member, with node names.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,62 +47,6 @@ pub struct MemberWithHistory {
     pub dropped: u64,
 }
 
-/// Event for a watcher of the members.
-#[derive(Clone, Debug)]
-pub enum MemberWatchEvent {
-    /// All members at `revision`. Later changes follow.
-    Members {
-        /// The members.
-        members: Vec<NamedMember>,
-        /// The position from which changes follow.
-        revision: u64,
-    },
-    /// A member changed its state.
-    Transition(NamedTransition),
-    /// The watcher was too slow, and changes were dropped. A new list follows.
-    Lagged,
-}
-
-/// A watch of the members. Stores only its position and the events that it has read but not returned.
-pub struct MemberWatch {
-    members: MemberDirectory,
-    changed: watch::Receiver<u64>,
-    /// `None` while a list is due.
-    at: Option<u64>,
-    read: vec::IntoIter<NamedTransition>,
-}
-
-impl MemberWatch {
-    /// Waits for the next event. Cancellation loses no event.
-    pub async fn next(&mut self) -> Result<MemberWatchEvent, ControllerError> {
-        loop {
-            if let Some(transition) = self.read.next() {
-                return Ok(MemberWatchEvent::Transition(transition));
-            }
-            let Some(at) = self.at else {
-                let (members, revision) = self.members.list_at().await?;
-                self.at = Some(revision);
-                return Ok(MemberWatchEvent::Members { members, revision });
-            };
-            // Changes after this line wake the watch again.
-            self.changed.mark_unchanged();
-            let handle = &self.members.handle;
-            let Ok(transitions) = handle.transitions(at, EXAMINED_MAX).await? else {
-                self.at = None;
-                return Ok(MemberWatchEvent::Lagged);
-            };
-            if transitions.is_empty() {
-                let changed = self.changed.changed().await;
-                changed.map_err(|_gone| Stopped)?;
-                continue;
-            }
-            let named = self.members.named(transitions).await?;
-            self.at = named.last().and_then(|last| last.view.revision);
-            self.read = named.into_iter();
-        }
-    }
-}
-
 /// The members, their labels and their votes.
 #[derive(Clone)]
 pub struct MemberDirectory {
@@ -117,6 +59,7 @@ pub struct MemberDirectory {
     capabilities: Arc<[Name]>,
     /// This node's labels after they were read from disk. Changes need this lock.
     labels: Arc<tokio::sync::Mutex<Option<Labels>>>,
+    former: tokio::sync::watch::Sender<former::FormerRecords>,
     _path_faults: Arc<paths::PathFaults>,
 }
 
@@ -130,6 +73,7 @@ impl MemberDirectory {
             configured_labels: parts.labels.clone(),
             capabilities: parts.capabilities.as_slice().into(),
             labels: Arc::default(),
+            former: tokio::sync::watch::Sender::default(),
             _path_faults: (context.faults()).register(paths::PathFaults(parts.handle.clone())),
         }
     }
@@ -188,16 +132,6 @@ impl MemberDirectory {
         })
     }
 
-    /// Watches the members: from a revision, or starting with a list.
-    pub fn watch(&self, from: Option<u64>) -> MemberWatch {
-        MemberWatch {
-            members: self.clone(),
-            changed: self.handle.transitions_changed(),
-            at: from,
-            read: Vec::new().into_iter(),
-        }
-    }
-
     /// Returns the settings and statistics of the failure detector.
     pub async fn settings(&self) -> Result<MembershipView, ControllerError> {
         Ok(self.handle.membership().await?)
@@ -226,6 +160,12 @@ impl MemberDirectory {
             let admitted = self.handle.records(MEMBERS, &nodes).await?.into_iter();
             names.extend(admitted.map(|(node, it)| (node, it.name)));
         }
+        nodes.retain(|node| !names.contains_key(node));
+        names.extend(
+            nodes
+                .iter()
+                .filter_map(|node| Some((*node, self.last_name(*node)?))),
+        );
         let named = transitions.into_iter();
         Ok(named.map(|view| self.with_name(view, &names)).collect())
     }

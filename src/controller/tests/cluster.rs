@@ -384,12 +384,16 @@ pub(super) struct Spy {
     pub(super) received: mpsc::Sender<TableEvent>,
     pub(super) scope: Scope,
     pub(super) table: &'static str,
+    /// If set, all endpoints have the key `shared`. The value is the name of the endpoint and this text.
+    pub(super) shared: Option<&'static str>,
     /// The tables of the cluster scope that it follows.
     pub(super) cluster_tables: Vec<TableName>,
     /// Whether it outlives the daemon, like a plugin.
     pub(super) is_older: bool,
     /// Maximum number of events that it accepts at once.
     pub(super) takes: usize,
+    /// The creation of a network waits for this lock.
+    pub(super) creation: Arc<tokio::sync::Mutex<()>>,
     pub(super) calls: Arc<Mutex<Vec<String>>>,
 }
 
@@ -400,9 +404,11 @@ impl Spy {
             received,
             scope: Scope::Global,
             table: "spied",
+            shared: None,
             cluster_tables: Vec::new(),
             is_older: false,
             takes: usize::MAX,
+            creation: Arc::default(),
             calls: Arc::default(),
         };
         (spy, EventReceiver { events })
@@ -462,7 +468,11 @@ impl Driver for Spy {
             table: TableName::new("spied").unwrap(),
             object: ObjectType::Endpoint,
         };
-        Box::pin(std::future::ready(Ok(vec![interest])))
+        Box::pin(async {
+            drop(self.creation.lock().await);
+            self.note("create_network has ended");
+            Ok(vec![interest])
+        })
     }
 
     fn delete_network(&self, _: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
@@ -492,11 +502,15 @@ impl Driver for Spy {
         endpoint: &'a EndpointRecord,
     ) -> BoxFuture<'a, Result<Joined, DriverError>> {
         self.note("join");
-        let entry = TableEntry {
+        let mut entry = TableEntry {
             table: TableName::new(self.table).unwrap(),
             key: key(endpoint.name.as_str()),
             value: Value::new(endpoint.mac.0).unwrap(),
         };
+        if let Some(text) = self.shared {
+            entry.key = key("shared");
+            entry.value = Value::new(format!("{} {text}", endpoint.name)).unwrap();
+        }
         let joined = Joined {
             entries: vec![entry],
             ..Joined::default()

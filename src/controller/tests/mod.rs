@@ -5,6 +5,7 @@
 //! in the process tests `allocators`; decoding of entries in `driver::overlay` and `driver::remote::tests::tables`.
 
 mod barrier;
+mod cancellation;
 mod cluster;
 mod engine;
 mod faults;
@@ -13,6 +14,7 @@ mod keys;
 mod labels;
 mod leader;
 mod restarts;
+mod shared_keys;
 mod tables;
 
 use tempfile::tempdir;

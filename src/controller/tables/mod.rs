@@ -1,23 +1,31 @@
 //! Tables: reading, and entries that users write. User entries exist as long as this node is a member.
 
-use std::{collections::BTreeMap, sync::Arc};
+mod readiness;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use weft_core::{
-    model::{Key, NetworkId, TableEntry, TableName, Value},
+    model::{Key, NetworkId, NetworkRecord, TableEntry, TableName},
     netdb::{EntryView, PutMode},
     tables::is_reserved,
     watch::WatchFilter,
 };
 use weft_transport::{Handle, Watcher};
 
+use self::readiness::TableReadiness;
 use super::{
-    Context, ControllerError, Dependencies, TableSummary,
+    Applied, Context, ControllerError, Dependencies, TableSummary,
     context::{
-        local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
+        local_store::LocalStore,
+        network_locks::NetworkLocks,
+        pending_removals::{PendingRemovals, Place, remove_entry},
     },
     endpoints::publish::entry_keys,
 };
+
+/// A revision that no history contains. A watch from it begins with a new list.
+const EXPIRED_REVISION: u64 = 0;
 
 /// Lists the tables of networks, and writes the entries of users.
 #[derive(Clone)]
@@ -27,6 +35,7 @@ pub struct NetworkTables {
     store: LocalStore,
     locks: Arc<NetworkLocks>,
     removals: Arc<PendingRemovals>,
+    readiness: Arc<TableReadiness>,
     /// The tables of interest of each network's driver. Users cannot write them.
     driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
     /// The name and the id of a network without a record, which users can read.
@@ -46,9 +55,17 @@ impl NetworkTables {
             store: LocalStore::new(&parts.store),
             locks: locks.clone(),
             removals: removals.clone(),
+            readiness: context
+                .faults()
+                .register(TableReadiness::new(parts, context)),
             driver_tables: watch::Sender::default(),
             unlisted: watch::Sender::default(),
         }
+    }
+
+    /// Called when the stored entries are in the database again.
+    pub(super) fn mark_restored(&self) {
+        self.readiness.mark_restored();
     }
 
     /// Reserves the tables of interest of a network's driver.
@@ -109,11 +126,16 @@ impl NetworkTables {
         entry: TableEntry,
         mode: PutMode,
     ) -> Result<(), ControllerError> {
+        let record = self.readiness.find_network(network).await?;
         // The network's driver must be ready: only then are its reserved tables known.
-        let network = self.context.ready_network(network).await?.id;
+        let record = self.context.ready(record).await?;
+        match mode {
+            PutMode::Upsert => self.readiness.wait_during_start(record.id).await?,
+            PutMode::Create | PutMode::Update => self.readiness.require(record.id, network).await?,
+        }
         let this = self.clone();
         self.context
-            .run_to_completion(async move { this.put_now(network, entry, mode).await })
+            .run_to_completion(async move { this.put_now(record, entry, mode).await })
             .await
     }
 
@@ -124,11 +146,36 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<(), ControllerError> {
-        let network = self.context.network(network).await?.id;
+        let id = self.readiness.find_network(network).await?.id;
         let this = self.clone();
-        self.context
-            .run_to_completion(async move { this.remove_now(network, table, key).await })
-            .await
+        let place = (id, table.clone(), key.clone());
+        let removed = async move { this.remove_stored(place).await };
+        if self.context.run_to_completion(removed).await? {
+            return Ok(());
+        }
+        let owner = self.get(network, table, key).await?.owner;
+        if owner == self.context.node() {
+            // A later request has written it.
+            return Err(ControllerError::NoSuchEntry);
+        }
+        let error = ControllerError::NotOwner {
+            owner: owner.into(),
+        };
+        Err(self.context.with_names(error).await)
+    }
+
+    /// Waits at most `limit` until every live member of a network has all changes of this node, and these are at least `min_nodes`.
+    /// Also returns the number of members that have acknowledged them.
+    #[doc(hidden)]
+    pub async fn applied(
+        &self,
+        network: &str,
+        limit: Duration,
+        min_nodes: usize,
+    ) -> Result<(Applied, usize), ControllerError> {
+        let id = self.readiness.find_network(network).await?.id;
+        self.readiness.require_restored(id, network).await?;
+        self.context.counted_barrier(id, limit, min_nodes).await
     }
 
     /// Watches a network, one of its tables, or a key prefix, from a revision or from now on.
@@ -139,7 +186,13 @@ impl NetworkTables {
         prefix: Vec<u8>,
         from: Option<u64>,
     ) -> Result<Watcher, ControllerError> {
-        let network = self.readable_network(network).await?;
+        let network = self.find_network(network).await?;
+        self.readiness.wait_during_start(network).await?;
+        let from = match from {
+            // The name may have belonged to another network at that revision.
+            Some(after) if !self.handle.can_resume(network, after).await? => Some(EXPIRED_REVISION),
+            from => from,
+        };
         let filter = WatchFilter {
             network: Some(network),
             table,
@@ -148,51 +201,78 @@ impl NetworkTables {
         Ok(self.handle.watch(filter, from))
     }
 
+    /// Finds a network, and waits until this node has its entries.
     async fn readable_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
-        let listed = self.context.network(wanted).await.map(|network| network.id);
+        let network = self.find_network(wanted).await?;
+        self.readiness.require(network, wanted).await?;
+        Ok(network)
+    }
+
+    async fn find_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
+        let listed = self
+            .readiness
+            .find_network(wanted)
+            .await
+            .map(|network| network.id);
         let unlisted = self.unlisted.borrow().filter(|(name, _)| *name == wanted);
         listed.or_else(|error| unlisted.map(|(_, id)| id).ok_or(error))
     }
 
+    /// The mode is checked before the entry is stored, so that a crash cannot publish a refused write.
     async fn put_now(
         &self,
-        network: NetworkId,
+        record: NetworkRecord,
         entry: TableEntry,
         mode: PutMode,
     ) -> Result<(), ControllerError> {
+        let network = record.id;
         let _lock = self.locks.lock(network).await;
         self.check_writable(network, &entry.table, &entry.key)
             .await?;
-        let before = self.stored_entry(network, &entry).await?;
-        let stored = entry.clone();
-        self.store
-            .access(move |store| store.put_entry(network, &stored))
+        let written = self
+            .handle
+            .prepare_put(network, vec![entry.clone()], mode)
             .await?;
-        let TableEntry { table, key, value } = entry.clone();
-        let put = self.handle.put(network, (table, key, value), mode);
+        let stored = entry.clone();
+        let before = self.store.access(move |store| {
+            let before = store.timed_entry(network, &stored.table, &stored.key)?;
+            store.bind_network(&record)?;
+            store.put_timed_entry(network, &stored, written)?;
+            Ok(before)
+        });
+        let before = before.await?;
+        let put = self
+            .handle
+            .put_timed(network, vec![(entry.clone(), written)], false);
         if let Err(error) = put.await {
-            self.restore(network, entry, before).await?;
+            let reverted = self.store.access(move |store| match before {
+                Some((before, written)) => store.put_timed_entry(network, &before, written),
+                None => store.remove_entry(network, &entry.table, &entry.key),
+            });
+            reverted.await?;
             return Err(error.into());
         }
-        let place = (network, entry.table, entry.key);
-        self.removals.cancel(&place);
+        self.removals.cancel(&(network, entry.table, entry.key));
         Ok(())
     }
 
-    async fn remove_now(
-        &self,
-        network: NetworkId,
-        table: TableName,
-        key: Key,
-    ) -> Result<(), ControllerError> {
+    /// Removes an entry: first on disk, so that it cannot return after a crash. Returns whether this node had it.
+    async fn remove_stored(&self, place: Place) -> Result<bool, ControllerError> {
+        let (network, table, key) = place.clone();
         let _lock = self.locks.lock(network).await;
         self.check_writable(network, &table, &key).await?;
-        let place = (table.clone(), key.clone());
-        self.handle.delete(network, table, key).await?;
-        let (table, key) = place;
-        self.store
-            .access(move |store| store.remove_entry(network, &table, &key))
-            .await
+        let existed = self.store.access(move |store| {
+            let exists = store.timed_entry(network, &table, &key)?.is_some();
+            if exists {
+                store.remove_entry(network, &table, &key)?;
+            }
+            Ok(exists)
+        });
+        let existed = existed.await?;
+        if existed && !remove_entry(&self.handle, &place).await {
+            self.removals.add([place]);
+        }
+        Ok(existed)
     }
 
     /// Rejects entries and tables that Weft or a driver writes.
@@ -218,32 +298,5 @@ impl NetworkTables {
             return Err(ControllerError::ReservedTable(table.to_string()));
         }
         Ok(())
-    }
-
-    async fn stored_entry(
-        &self,
-        network: NetworkId,
-        entry: &TableEntry,
-    ) -> Result<Option<Value>, ControllerError> {
-        let stored = self.store.access(|store| store.entries()).await?;
-        let same = stored.into_iter().find(|(of, stored)| {
-            *of == network && stored.table == entry.table && stored.key == entry.key
-        });
-        Ok(same.map(|(_, stored)| stored.value))
-    }
-
-    async fn restore(
-        &self,
-        network: NetworkId,
-        entry: TableEntry,
-        before: Option<Value>,
-    ) -> Result<(), ControllerError> {
-        let TableEntry { table, key, .. } = entry;
-        self.store
-            .access(move |store| match before {
-                Some(value) => store.put_entry(network, &TableEntry { table, key, value }),
-                None => store.remove_entry(network, &table, &key),
-            })
-            .await
     }
 }

@@ -1,0 +1,91 @@
+//! What watches need to know about members after the database has dropped it: their names, and whether they had labels.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_core::{
+    model::{Name, NodeId},
+    tables::{LABELS, MEMBERS},
+};
+use weft_store::Store;
+use weft_transport::{RowEvent, Stopped};
+
+use crate::MemberDirectory;
+
+/// Limit of removed members with a name; the member list keeps as many. At the limit, the oldest name is dropped.
+const REMOVED_MAX: usize = 4_096;
+
+#[derive(Default)]
+pub(super) struct FormerRecords {
+    admitted: BTreeMap<NodeId, Name>,
+    /// Oldest first. These names are stored on disk.
+    removed: Vec<(NodeId, Name)>,
+    /// The members that have had labels since the start of this node.
+    labelled: BTreeSet<NodeId>,
+}
+
+impl FormerRecords {
+    fn remove(&mut self, node: NodeId) {
+        self.labelled.remove(&node);
+        self.removed.extend(self.admitted.remove_entry(&node));
+        if self.removed.len() > REMOVED_MAX {
+            self.removed.remove(0);
+        }
+    }
+}
+
+impl MemberDirectory {
+    /// Returns the name of a member, also after its removal.
+    pub(super) fn last_name(&self, node: NodeId) -> Option<Name> {
+        let former = self.former.borrow();
+        let removed = || former.removed.iter().find(|(removed, _)| *removed == node);
+        let name = former.admitted.get(&node);
+        name.or_else(|| removed().map(|(_, name)| name)).cloned()
+    }
+
+    pub(super) fn has_had_labels(&self, node: NodeId) -> bool {
+        self.former.borrow().labelled.contains(&node)
+    }
+
+    /// Updates the records until the node stops.
+    pub(crate) async fn follow_former_records(self) -> Result<(), Stopped> {
+        match self.store.access(Store::former_names).await {
+            Ok(names) => self.former.send_modify(|former| former.removed = names),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the names of removed members, ignored");
+            }
+        }
+        let mut members = self.handle.watch_table(MEMBERS);
+        let mut labels = self.handle.watch_table(LABELS);
+        loop {
+            let event = tokio::select! {
+                event = members.next() => event?,
+                event = labels.next() => {
+                    let nodes = event?.into_rows().into_iter().map(|row| row.key);
+                    self.former.send_modify(|former| former.labelled.extend(nodes));
+                    continue;
+                }
+            };
+            if let RowEvent::Removed { key, .. } = event {
+                self.former.send_modify(|former| former.remove(key));
+                self.store_former_names().await;
+            } else {
+                let names = event
+                    .into_rows()
+                    .into_iter()
+                    .map(|row| (row.key, row.record.name));
+                self.former
+                    .send_modify(|former| former.admitted.extend(names));
+            }
+        }
+    }
+
+    async fn store_former_names(&self) {
+        let names = self.former.borrow().removed.clone();
+        let stored = self
+            .store
+            .access(move |store| store.set_former_names(&names));
+        if let Err(error) = stored.await {
+            tracing::warn!(%error, "cannot store the name of a removed member: a restart loses it");
+        }
+    }
+}
