@@ -102,8 +102,12 @@ pub(super) async fn run(
             })
             .await;
         }
-        NetworkCommand::Applied { network, timeout } => {
-            return wait_until_applied(client, output, &network, timeout).await;
+        NetworkCommand::Applied {
+            network,
+            timeout,
+            min_nodes,
+        } => {
+            return wait_until_applied(client, output, &network, timeout, min_nodes).await;
         }
         NetworkCommand::Update {
             network,
@@ -187,8 +191,10 @@ async fn wait_until_applied(
     output: Output,
     network: &str,
     timeout: Duration,
+    min_nodes: usize,
 ) -> Result<(), CliError> {
-    let applied = client.applied(network, timeout).await?;
+    let waited = client.applied_on_at_least(network, timeout, min_nodes);
+    let applied = waited.await?.applied;
     if applied.applied {
         output.answer(&applied, |applied| match applied.version.seq {
             1 => "1 change replicated to all live nodes".to_owned(),

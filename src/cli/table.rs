@@ -15,7 +15,7 @@ use weft_core::model::{NodeId, TableName, Value};
 use weft_transport::clock;
 
 use super::{
-    args::{TableCommand, TableKey, WaitArgs},
+    args::{ReplicationArgs, TableCommand, TableKey},
     error::CliError,
     network::check_replicated,
     output::{Listing, Output, Tone},
@@ -136,15 +136,17 @@ async fn confirm(
     client: &Client,
     output: Output,
     (at, what): (&TableKey, &str),
-    wait: WaitArgs,
+    wait: ReplicationArgs,
     began: Instant,
 ) -> Result<(), CliError> {
     let (mut done, text) = (at.done(what)?, format!("{} {what}", at.key));
-    let Some(limit) = wait.limit() else {
+    let Some(limit) = wait.all.limit() else {
         return Ok(output.answer(&done, |_| text)?);
     };
     output.print_line(&text)?;
-    let waited = client.applied_on(&at.network, limit).await;
+    let waited = client
+        .applied_on_at_least(&at.network, limit, wait.min_nodes)
+        .await;
     let millis = began.elapsed().as_micros() as f64 / 1e3;
     let confirmed = waited.as_ref().ok().and_then(|waited| waited.confirmed);
     if output.is_json() {
@@ -299,7 +301,7 @@ fn show_change(change: &Change, names: &NodeNames) -> String {
 /// Returns the time at which a change was received, and for a new value of another node its age by the two wall clocks.
 fn show_times(change: &Change, received_ms: u64) -> String {
     let age = received_ms.checked_sub(change.written_ms);
-    let age = age.filter(|_| change.value.is_some() && !change.ours);
+    let age = age.filter(|_| change.value.is_some() && !change.ours && change.written_ms > 0);
     let age = age.map_or_else(String::new, |age| format!(", {age} ms after the write"));
     format!("  {}{age}", show_time(received_ms))
 }

@@ -2,11 +2,14 @@
 
 use tokio::signal::unix::{SignalKind, signal};
 use weft_api::{
-    client::Client,
+    client::{Client, ClientError},
     http::{
         members::MemberDetail,
-        transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
-        types::Member,
+        transitions::{
+            ExtendedMemberEvent, MemberEvent, MemberEventCause, MemberEventKind, MemberLabels,
+            Transition,
+        },
+        types::{Code, Member},
     },
 };
 use weft_core::model::{Name, UnixMillis};
@@ -15,18 +18,24 @@ use weft_transport::clock;
 use super::{
     error::CliError,
     members::{age, show_members, show_rtt, show_state},
-    output::{Listing, Output, Tone},
+    output::{Listing, Output, Tone, print_notice},
     several::with_full_id,
     status::show_duration,
 };
 
-/// Prints state changes of members until ctrl-C.
+/// Prints changed states and labels of members until ctrl-C.
 pub(super) async fn watch(
     client: &Client,
     output: Output,
     from: Option<u64>,
 ) -> Result<(), CliError> {
-    let mut watch = client.watch_members(from).await?;
+    let mut watch = match client.watch_members_with(from, true).await {
+        Err(ClientError::Refused(failure)) if failure.code == Code::BadRequest => {
+            print_notice("the daemon is older than 0.5.0, and does not report changed labels");
+            client.watch_members_with(from, false).await?
+        }
+        watch => watch?,
+    };
     let mut listed: Vec<Member> = Vec::new();
     // One receiver for all events: a new one would miss a signal that arrived while an event was printed.
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -39,7 +48,13 @@ pub(super) async fn watch(
             return Err(anyhow::anyhow!("the daemon ended the watch").into());
         };
         let event = event?;
-        if let MemberEvent::Member(member) = &event
+        if let ExtendedMemberEvent::Labels(changed) = &event {
+            output.each(&event, |_| show_labels(changed))?;
+        }
+        let ExtendedMemberEvent::Basic(event) = event else {
+            continue;
+        };
+        if let MemberEvent::Member(member) = &*event
             && !output.is_json()
         {
             // As text, the members are printed in one table.
@@ -83,6 +98,16 @@ fn show_event(event: &MemberEvent, mut listed: Vec<Member>) -> String {
         }
         MemberEvent::Member(member) => member.node.to_string(),
     }
+}
+
+fn show_labels(changed: &MemberLabels) -> String {
+    let time = Tone::Faint.paint(&show_time(clock::wall().0));
+    let labels = if changed.labels.is_empty() {
+        "-".to_owned()
+    } else {
+        changed.labels.to_string()
+    };
+    format!("{time} {:<9} {}: {labels}", "labels", changed.name)
 }
 
 fn show_transition(transition: &Transition) -> String {

@@ -33,7 +33,21 @@ impl Client {
         network: &str,
         wait: Duration,
     ) -> Result<AppliedOn, ClientError> {
-        let uri = with_wait(network_uri(network, "/applied"), wait);
+        self.applied_on_at_least(network, wait, 0).await
+    }
+
+    /// As [`Self::applied_on`], but fails unless at least `min_nodes` other nodes confirm the changes in time.
+    pub async fn applied_on_at_least(
+        &self,
+        network: &str,
+        wait: Duration,
+        min_nodes: usize,
+    ) -> Result<AppliedOn, ClientError> {
+        let mut uri = with_wait(network_uri(network, "/applied"), wait);
+        // Releases before 0.5.0 refuse the parameter.
+        if min_nodes > 0 {
+            uri += &format!("&min_nodes={min_nodes}");
+        }
         self.with_longer_deadline(wait)
             .send(Method::POST, &uri, NO_BODY)
             .await

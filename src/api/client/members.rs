@@ -13,7 +13,7 @@ use super::{
 use crate::http::{
     members::{ChangeLabels, MemberDetail, MembershipSettings},
     paths::{AddMember, ListedMember, NatStatus},
-    transitions::MemberEvent,
+    transitions::{ExtendedMemberEvent, MemberEvent},
     types::Member,
 };
 
@@ -53,7 +53,16 @@ impl Client {
         &self,
         from: Option<u64>,
     ) -> Result<WatchStream<MemberEvent>, ClientError> {
-        self.follow(&member_watch_uri(from)).await
+        self.follow(&member_watch_uri(from, false)).await
+    }
+
+    /// As [`Self::watch_members`]. With `labels`, it also sends changed labels; releases before 0.5.0 refuse that.
+    pub async fn watch_members_with(
+        &self,
+        from: Option<u64>,
+        labels: bool,
+    ) -> Result<WatchStream<ExtendedMemberEvent>, ClientError> {
+        self.follow(&member_watch_uri(from, labels)).await
     }
 
     /// Requests the settings of failure detection.

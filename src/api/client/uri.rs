@@ -50,9 +50,15 @@ pub(super) fn member_removal_uri(member: &str, keep_token: bool) -> String {
     with_query(member_uri(member), &[("keep_token", kept)])
 }
 
-pub(super) fn member_watch_uri(from: Option<u64>) -> String {
+pub(super) fn member_watch_uri(from: Option<u64>, labels: bool) -> String {
     let from = from.map(|revision| revision.to_string());
-    with_query("/v1/watch/members".to_owned(), &[("from", from.as_deref())])
+    with_query(
+        "/v1/watch/members".to_owned(),
+        &[
+            ("from", from.as_deref()),
+            ("labels", labels.then_some("true")),
+        ],
+    )
 }
 
 pub(super) fn trace_uri(query: &TraceQuery) -> String {

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use super::{
     error::{ErrorBody, Failure},
     extract::{Body, PathParams, QueryString},
+    parameters::{ParameterNames, fields},
     responses::{Created, Events, Exposition},
 };
 
@@ -16,6 +17,7 @@ pub(super) struct Operation {
     pub(super) path: String,
     pub(super) summary: &'static str,
     pub(super) describe: fn(&mut OperationBuilder<'_>),
+    pub(super) parameters: fn() -> ParameterNames,
 }
 
 /// The description of an operation while it is built.
@@ -121,6 +123,8 @@ fn without_null(mut schema: Map<String, Value>) -> Value {
 /// A handler whose arguments `A` and result can be described.
 pub(super) trait HandlerSignature<A> {
     fn describe(description: &mut OperationBuilder<'_>);
+
+    fn parameters() -> ParameterNames;
 }
 
 macro_rules! signatures {
@@ -134,6 +138,12 @@ macro_rules! signatures {
                 $($argument::add_to(description);)*
                 R::Output::add_to(description);
             }
+
+            fn parameters() -> ParameterNames {
+                let names = ParameterNames::default();
+                $(let names = $argument::add_names(names);)*
+                names
+            }
         }
     )*};
 }
@@ -143,6 +153,10 @@ signatures! { () (A) (A, B) (A, B, C) (A, B, C, D) }
 /// An argument or the result of a handler.
 trait Describe {
     fn add_to(_description: &mut OperationBuilder<'_>) {}
+
+    fn add_names(names: ParameterNames) -> ParameterNames {
+        names
+    }
 }
 
 impl<S> Describe for State<S> {}
@@ -157,6 +171,13 @@ impl<T: JsonSchema> Describe for PathParams<T> {
 }
 
 impl<T: JsonSchema> Describe for QueryString<T> {
+    fn add_names(names: ParameterNames) -> ParameterNames {
+        ParameterNames {
+            query: fields::<T>(),
+            ..names
+        }
+    }
+
     fn add_to(description: &mut OperationBuilder<'_>) {
         let schema = T::json_schema(description.requests);
         description.add_query(&schema);
@@ -164,6 +185,13 @@ impl<T: JsonSchema> Describe for QueryString<T> {
 }
 
 impl<T: JsonSchema> Describe for Body<T> {
+    fn add_names(names: ParameterNames) -> ParameterNames {
+        ParameterNames {
+            body: Some(fields::<T>()),
+            ..names
+        }
+    }
+
     fn add_to(description: &mut OperationBuilder<'_>) {
         let schema = description.requests.subschema_for::<T>();
         description.object["requestBody"] =

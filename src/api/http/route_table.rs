@@ -1,13 +1,17 @@
 //! The list of routes, from which both the router and the OpenAPI document are built.
 
+use std::sync::{Arc, LazyLock};
+
 use axum::{
     Router,
     handler::Handler,
+    middleware::from_fn_with_state,
     routing::{self, MethodRouter},
 };
 
 use super::{
     openapi::{self, HandlerSignature, Operation},
+    parameters::{self, ParameterNames},
     routes::Api,
 };
 
@@ -28,6 +32,7 @@ macro_rules! methods {
                 path: format!("/v1{path}"),
                 summary,
                 describe: H::describe,
+                parameters: H::parameters,
             };
             self.0.push((operation, routing::$method(handler)));
             self
@@ -46,8 +51,15 @@ impl Routes {
     pub(super) fn into_router(self) -> Router<Api> {
         let routes = self.0.into_iter();
         routes.fold(Router::new(), |router, (operation, handler)| {
-            router.route(&operation.path, handler)
+            let names = Arc::new(LazyLock::new(operation.parameters));
+            let check = from_fn_with_state(names, parameters::check);
+            router.route(&operation.path, handler.route_layer(check))
         })
+    }
+
+    /// Returns the parameters of each route.
+    pub(super) fn parameters(&self) -> impl Iterator<Item = ParameterNames> {
+        self.0.iter().map(|(operation, _)| (operation.parameters)())
     }
 
     /// Returns the OpenAPI document.

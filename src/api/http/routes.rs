@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use weft_controller::{Controller, EndpointView};
 use weft_core::{
-    model::{Key, LimitError, TableEntry, TableName, Value, driver_name},
+    model::{LimitError, driver_name},
     services::hosts::HOSTS_OPTION,
 };
 use weft_transport::streams::Tls;
@@ -27,23 +27,18 @@ use super::{
     metrics,
     responses::{Created, Events, Exposition},
     route_table::Routes,
-    stream,
-    transitions::{self, MemberEvent, MemberWatchQuery},
+    transitions::{self, ExtendedMemberEvent, ExtendedMemberQuery},
     types::{
-        AppliedOn, Blob, CreateNetwork, Driver, Endpoint, Entry, KeyQuery, Leave, Left,
-        ListedNetwork, Network, NetworkDetail, PluginInfo, PutEntry, RotateToken, Status, Table,
-        Token, UpdateNetwork, UpdatedNetwork, WaitQuery, WatchEvent, WatchQuery,
+        CreateNetwork, Driver, Endpoint, Leave, Left, ListedNetwork, Network, NetworkDetail,
+        PluginInfo, RotateToken, Status, Token, UpdateNetwork, UpdatedNetwork, WaitQuery,
     },
     views::{self, NameIndex},
 };
 
 /// Maximum number of concurrent watches.
 const WATCHERS_MAX: usize = 256;
-/// Default and maximum waiting time of requests that wait for other nodes.
-const WAIT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(10));
-
-/// Path of an entry. Its key is in the query.
-const ENTRY: &str = "/networks/{network}/tables/{table}/entries";
+/// Maximum waiting time of requests that wait for other nodes.
+const WAIT_MAX: Duration = Duration::from_mins(10);
 
 /// State of the handlers.
 #[derive(Clone)]
@@ -84,7 +79,6 @@ pub(super) fn table() -> Routes {
         .get("/plugins", plugins, "List plugins")
         .get("/plugins/{plugin}", plugin_inspect, "Inspect plugin")
         .get("/ipam", addresses, "List subnets")
-        .get("/watch", watch, "Watch entries")
         .get("/watch/members", watch_members, "Watch members")
         .get("/token", token, "Get token")
         .post("/token", token_rotate, "Rotate token")
@@ -102,16 +96,7 @@ pub(super) fn table() -> Routes {
             network_encrypt,
             "Encrypt network",
         )
-        .post("/networks/{network}/applied", applied, "Wait until applied")
-        .get("/networks/{network}/tables", tables, "List tables")
-        .get(
-            "/networks/{network}/tables/{table}",
-            entries,
-            "List entries",
-        )
-        .get(ENTRY, entry_get, "Get entry")
-        .put(ENTRY, entry_put, "Put entry")
-        .delete(ENTRY, entry_remove, "Remove entry")
+        .merge(super::tables::routes())
         .merge(super::endpoints::routes())
         .merge(super::services::routes())
         .merge(super::policy::routes())
@@ -216,24 +201,11 @@ async fn network_inspect(
     Ok(Json(views::network_detail(view, &api.names().await?)))
 }
 
-async fn applied(
-    State(api): State<Api>,
-    PathParams(network): PathParams<String>,
-    QueryString(query): QueryString<WaitQuery>,
-) -> JsonResult<AppliedOn> {
-    let limit = limit(query)?.unwrap_or(WAIT.0);
-    let context = &api.controller.context;
-    let applied = context.applied(&network, limit).await?;
-    let others = context.other_members(applied.network).await?.len();
-    let confirmed = Some(others.saturating_sub(applied.lacking.len()));
-    Ok(Json(AppliedOn { applied, confirmed }))
-}
-
 /// Returns the requested waiting time, or `None` without `wait_ms`.
 pub(super) fn limit(query: WaitQuery) -> Result<Option<Duration>, Failure> {
     match query.wait_ms.map(Duration::from_millis) {
-        Some(limit) if limit > WAIT.1 => {
-            let message = format!("wait_ms must be at most {}", WAIT.1.as_millis());
+        Some(limit) if limit > WAIT_MAX => {
+            let message = format!("wait_ms must be at most {}", WAIT_MAX.as_millis());
             Err(Failure::new(Code::Invalid, message))
         }
         limit => Ok(limit),
@@ -304,70 +276,6 @@ async fn plugin_inspect(
     Ok(Json(show::plugin(found)))
 }
 
-async fn tables(
-    State(api): State<Api>,
-    PathParams(network): PathParams<String>,
-) -> JsonResult<Vec<Table>> {
-    Ok(Json(api.controller.tables.list(&network).await?))
-}
-
-async fn entries(
-    State(api): State<Api>,
-    PathParams((network, table)): PathParams<(String, TableName)>,
-) -> JsonResult<Vec<Entry>> {
-    let entries = api.controller.tables.entries(&network, table).await?;
-    Ok(Json(entries.into_iter().map(views::entry).collect()))
-}
-
-async fn entry_get(
-    State(api): State<Api>,
-    PathParams((network, table)): PathParams<(String, TableName)>,
-    QueryString(query): QueryString<KeyQuery>,
-) -> JsonResult<Entry> {
-    let entry = api
-        .controller
-        .tables
-        .get(&network, table, key(&query)?)
-        .await?;
-    Ok(Json(views::entry(entry)))
-}
-
-async fn entry_put(
-    State(api): State<Api>,
-    PathParams((network, table)): PathParams<(String, TableName)>,
-    QueryString(query): QueryString<KeyQuery>,
-    Body(requested): Body<PutEntry>,
-) -> Result<NoContent, Failure> {
-    let entry = TableEntry {
-        table,
-        key: key(&query)?,
-        value: Value::new(requested.value.0)?,
-    };
-    api.controller
-        .tables
-        .put(&network, entry, requested.mode)
-        .await?;
-    Ok(NoContent)
-}
-
-async fn entry_remove(
-    State(api): State<Api>,
-    PathParams((network, table)): PathParams<(String, TableName)>,
-    QueryString(query): QueryString<KeyQuery>,
-) -> Result<NoContent, Failure> {
-    let key = key(&query)?;
-    api.controller.tables.remove(&network, table, key).await?;
-    Ok(NoContent)
-}
-
-fn key(query: &KeyQuery) -> Result<Key, Failure> {
-    Ok(Key::new(bytes(&query.key, query.encoding)?.0)?)
-}
-
-fn bytes(text: &str, encoding: super::types::Encoding) -> Result<Blob, Failure> {
-    Blob::parse(text, encoding).map_err(|error| Failure::new(Code::BadRequest, error.to_string()))
-}
-
 impl From<LimitError> for Failure {
     fn from(error: LimitError) -> Self {
         let code = match error {
@@ -381,31 +289,17 @@ impl From<LimitError> for Failure {
 /// Header that clients of server-sent events send when they reconnect (WHATWG HTML §9.2.3). It overrides `from` in the URI.
 const LAST_EVENT_ID: &str = "last-event-id";
 
-async fn watch(
-    State(api): State<Api>,
-    headers: HeaderMap,
-    QueryString(query): QueryString<WatchQuery>,
-) -> Result<Events<WatchEvent>, Failure> {
-    let slot = slot(&api)?;
-    let prefix = bytes(query.prefix.as_deref().unwrap_or_default(), query.encoding)?;
-    let from = last_seen(&headers).or(query.from);
-    let watcher = api
-        .controller
-        .tables
-        .watch(&query.network, query.table, prefix.0.to_vec(), from)
-        .await?;
-    let events = stream::events(watcher, from, slot, api.stop);
-    Ok(Events::new(events))
-}
-
 async fn watch_members(
     State(api): State<Api>,
     headers: HeaderMap,
-    QueryString(query): QueryString<MemberWatchQuery>,
-) -> Result<Events<MemberEvent>, Failure> {
+    QueryString(query): QueryString<ExtendedMemberQuery>,
+) -> Result<Events<ExtendedMemberEvent>, Failure> {
     let slot = slot(&api)?;
     let from = last_seen(&headers).or(query.from);
-    let watch = api.controller.members.watch(from);
+    let mut watch = api.controller.members.watch(from);
+    if query.labels {
+        watch.request_labels();
+    }
     let events = transitions::events(watch, from, slot, api.stop);
     Ok(Events::new(events))
 }
@@ -420,7 +314,7 @@ pub(super) fn slot(api: &Api) -> Result<OwnedSemaphorePermit, Failure> {
 }
 
 /// Returns the last revision that a reconnecting `EventSource` has received.
-fn last_seen(headers: &HeaderMap) -> Option<u64> {
+pub(super) fn last_seen(headers: &HeaderMap) -> Option<u64> {
     let seen = headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok());
     seen.and_then(|id| id.parse().ok())
 }

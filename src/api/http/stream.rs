@@ -11,6 +11,9 @@ use weft_transport::{self as runtime, Watcher};
 
 use super::{types::WatchEvent, views};
 
+/// The id of the event `lagged`. No history contains this revision, so a client that is interrupted in the following list gets a new one.
+pub(super) const LAGGED_ID: &str = "0";
+
 /// Events to send before the watcher is polled again.
 #[derive(Default)]
 struct PendingEvents {
@@ -92,6 +95,6 @@ fn sse_event(event: &WatchEvent) -> Event {
         WatchEvent::Synced { revision } => named.event("synced").id(revision.to_string()),
         WatchEvent::Change(change) => named.event("change").id(change.revision.to_string()),
         WatchEvent::State { .. } => named.event("state"),
-        WatchEvent::Lagged => named.event("lagged"),
+        WatchEvent::Lagged => named.event("lagged").id(LAGGED_ID),
     }
 }

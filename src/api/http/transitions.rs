@@ -8,13 +8,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
-use weft_controller::{MemberWatch, MemberWatchEvent, NamedTransition};
+use weft_controller::{MemberWatch, MemberWatchEvent, NamedTransition, StateOrLabels};
 use weft_core::{
     membership::{TransitionCause, TransitionKind},
     model::{Name, NodeId},
 };
 
-use super::members::{self, Member, MemberState};
+use super::{
+    members::{self, Member, MemberState},
+    stream::LAGGED_ID,
+};
+
+pub use weft_controller::MemberLabels;
 
 /// Kind of a state change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -135,7 +140,30 @@ pub enum MemberEvent {
     Lagged,
 }
 
+/// An event of `GET /v1/watch/members`, including those that a client must request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "event", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ExtendedMemberEvent {
+    /// The labels of a member have changed. Only with `labels=true`.
+    Labels(MemberLabels),
+    /// An event that every client receives.
+    #[serde(untagged)]
+    Basic(Box<MemberEvent>),
+}
+
 /// Query of `GET /v1/watch/members`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ExtendedMemberQuery {
+    /// Resume after this revision instead of listing the members, if the history still contains it.
+    pub(super) from: Option<u64>,
+    /// Whether to send the event `labels`.
+    #[serde(default)]
+    pub(super) labels: bool,
+}
+
+/// Query of `GET /v1/watch/members`, without `labels`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberWatchQuery {
@@ -233,17 +261,21 @@ pub(super) fn events(
 }
 
 impl MemberWatchState {
-    async fn next(&mut self) -> Option<MemberEvent> {
-        loop {
+    async fn next(&mut self) -> Option<ExtendedMemberEvent> {
+        let event = loop {
             if let Some(member) = self.pending.next() {
-                return Some(MemberEvent::Member(Box::new(member)));
+                break MemberEvent::Member(Box::new(member));
             }
             if let Some(revision) = self.synced.take() {
-                return Some(MemberEvent::Synced { revision });
+                break MemberEvent::Synced { revision };
             }
             let update = tokio::select! {
-                update = self.watch.next() => update.ok()?,
+                update = self.watch.next_with_labels() => update.ok()?,
                 () = self.stop.cancelled() => return None,
+            };
+            let update = match update {
+                StateOrLabels::State(update) => *update,
+                StateOrLabels::Labels(labels) => return Some(ExtendedMemberEvent::Labels(labels)),
             };
             match update {
                 MemberWatchEvent::Members { members, revision } => {
@@ -252,25 +284,29 @@ impl MemberWatchState {
                     self.synced = Some(revision);
                 }
                 MemberWatchEvent::Transition(named) => {
-                    return Some(MemberEvent::Transition(transition(named)));
+                    break MemberEvent::Transition(transition(named));
                 }
-                MemberWatchEvent::Lagged => return Some(MemberEvent::Lagged),
+                MemberWatchEvent::Lagged => break MemberEvent::Lagged,
             }
-        }
+        };
+        Some(ExtendedMemberEvent::Basic(Box::new(event)))
     }
 }
 
 /// Converts an event. Its type and revision are also set in the fields of the event stream, for `EventSource` clients.
-fn sse_event(event: &MemberEvent) -> Event {
+fn sse_event(event: &ExtendedMemberEvent) -> Event {
     let data = serde_json::to_string(event).expect("these types have string keys");
     let named = Event::default().data(data);
-    match event {
+    let ExtendedMemberEvent::Basic(event) = event else {
+        return named.event("labels");
+    };
+    match &**event {
         MemberEvent::Member(_) => named.event("member"),
         MemberEvent::Synced { revision } => named.event("synced").id(revision.to_string()),
         MemberEvent::Transition(transition) => match transition.revision {
             Some(revision) => named.event("transition").id(revision.to_string()),
             None => named.event("transition"),
         },
-        MemberEvent::Lagged => named.event("lagged"),
+        MemberEvent::Lagged => named.event("lagged").id(LAGGED_ID),
     }
 }

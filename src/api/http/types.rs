@@ -265,7 +265,7 @@ pub struct Entry {
     pub value: Blob,
     /// The node that wrote it.
     pub owner: NodeId,
-    /// Time at which its owner wrote it, in milliseconds since 1970.
+    /// Time at which its owner wrote it, in milliseconds since 1970; 0 if a release before 0.5.0 stored it.
     pub written_ms: u64,
     /// Whether this node wrote it.
     pub ours: bool,
@@ -408,7 +408,7 @@ pub struct Change {
     pub previous: Option<Blob>,
     /// The node that wrote it.
     pub owner: NodeId,
-    /// Time at which its owner wrote it, in milliseconds since 1970.
+    /// Time at which its owner wrote it, in milliseconds since 1970; 0 if a release before 0.5.0 stored it.
     pub written_ms: u64,
     /// Whether this node wrote it.
     pub ours: bool,

@@ -46,9 +46,8 @@ pub(super) use network::{
 pub(super) use policy::PolicyCommand;
 pub(super) use service::{HostCommand, ServiceCommand, ServiceNames};
 pub(super) use sim::SimArgs;
-pub(super) use table::{TableCommand, TableKey};
+pub(super) use table::{ReplicationArgs, TableCommand, TableKey};
 pub(super) use trust::{KeysCommand, NodeCommand};
-pub(super) use wait::WaitArgs;
 
 use weft_api::http::pools::DefaultPool;
 use weft_core::{
@@ -96,10 +95,10 @@ Exit codes:
 With --json the result is one JSON value on standard output (`watch`: one per line), and an error is \
 {\"error\":{\"code\":…,\"message\":…}} on standard error.";
 
-/// Multi-host container network
+/// Gossip cluster with replicated tables, and a network for containers
 ///
-/// Every host runs one `weft up`. The hosts find each other by gossip and exchange their endpoints. An elected leader
-/// allocates networks and addresses.
+/// Every host runs one `weft up`. The hosts find each other by gossip and replicate tables, to which network drivers and
+/// other programs subscribe. An elected leader allocates networks and addresses.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, styles = STYLES, after_help = ROOT_EXAMPLES)]
 #[command(

@@ -115,6 +115,9 @@ Examples:
         /// Maximum waiting time: 500ms, 10s, 2m
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span)]
         timeout: Duration,
+        /// Exit 6 unless at least N other nodes confirm the changes
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        min_nodes: usize,
     },
     /// Change options of a network, also while containers run
     #[command(after_help = "\

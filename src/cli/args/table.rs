@@ -30,20 +30,20 @@ Examples:
   weft table put app services web 10.0.0.7:80
   weft table put app certs web - < cert.pem
   weft table put app blobs AAEC /wA= --base64
-  weft table put app services web 10.0.0.7:80 --wait")]
+  weft table put app services web 10.0.0.7:80 --wait --min-nodes 2")]
     Put {
         #[command(flatten)]
         at: TableKey,
         /// Value; `-` reads it from standard input, unchanged
         value: String,
-        /// Fail if the key exists
+        /// Fail if this node shows the key. This is no lock: it can succeed on several nodes at once
         #[arg(long, conflicts_with = "update")]
         create: bool,
         /// Fail unless the key exists
         #[arg(long)]
         update: bool,
         #[command(flatten)]
-        wait: WaitArgs,
+        wait: ReplicationArgs,
     },
     /// Remove an entry of this node
     #[command(aliases = ["remove", "delete"])]
@@ -54,17 +54,17 @@ Examples:
         #[command(flatten)]
         at: TableKey,
         #[command(flatten)]
-        wait: WaitArgs,
+        wait: ReplicationArgs,
     },
     /// List the entries of a network's tables, then print every change until interrupted
     #[command(after_help = "\
 Each change has a revision, its position in this node's history. --from resumes an interrupted watch after the last revision
-that it printed. If the node no longer has that part of the history, the watch reports this and lists all entries again.
+that it printed. If the revision is too old, or from another node or start, the watch reports this and lists all entries again.
 
 Examples:
   weft table watch app
   weft table watch app services --prefix web- --json
-  weft table watch app services --json --from 1876424117223425")]
+  weft table watch app services --json --from 5876424117223425")]
     Watch {
         /// Name or id of the network
         network: String,
@@ -93,4 +93,13 @@ pub(crate) struct TableKey {
     /// Key and value are encoded in base64
     #[arg(long)]
     pub(crate) base64: bool,
+}
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct ReplicationArgs {
+    #[command(flatten)]
+    pub(crate) all: WaitArgs,
+    /// With --wait: exit 6 unless at least N other nodes confirm the change
+    #[arg(long, value_name = "N", default_value_t = 0, requires = "wait")]
+    pub(crate) min_nodes: usize,
 }
