@@ -38,6 +38,7 @@ mod restore;
 mod rollback;
 mod secret_files;
 mod settings;
+mod tables;
 mod trust;
 mod versions;
 mod waiting;

@@ -16,7 +16,9 @@ use tokio::{
 use weft::{
     api::http::{
         members::{MemberDetail, MembershipSettings},
-        transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
+        transitions::{
+            ExtendedMemberEvent, MemberEvent, MemberEventCause, MemberEventKind, Transition,
+        },
         types::{Member, MemberState},
     },
     core::model::{Labels, NodeId},
@@ -161,6 +163,50 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     late.interrupt().await?;
 
     check_history(&cluster, victim).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn watch_has_the_name_in_each_event_and_labels_on_request() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    let args = ["members", "--watch", "--json"];
+    let mut watch = Following::of(&cluster[0], &args)?;
+    let mut released = cluster[0].client().watch_members(None).await?;
+    watch.until(|line| line.contains("synced")).await?;
+
+    cluster.join().await?;
+    let joined = watch.transition(MemberEventKind::Joined).await?;
+    cluster[1].run_line("node label role=db").await?.done()?;
+    assert_eq!(watch.labels().await?, "n2: role=db");
+    cluster[1].run_line("node label role-").await?.done()?;
+    assert_eq!(watch.labels().await?, "n2: ");
+
+    let from = joined.revision.context("no revision")?.to_string();
+    let mut resumed = Following::of(&cluster[0], &[&args[..], &["--from", &from]].concat())?;
+    assert_eq!(resumed.labels().await?, "n2: ");
+
+    // The member loses a label while it is down.
+    cluster[1].stop().await?;
+    let mut up = cluster[1].up();
+    up.args(["--label", "zone=a"]);
+    cluster[1].start_as(up)?;
+    assert_eq!(watch.labels().await?, "n2: zone=a");
+    cluster[1].kill().await?;
+    watch.transition(MemberEventKind::Down).await?;
+    cluster[1].start()?;
+    assert_eq!(watch.labels().await?, "n2: ");
+
+    cluster[1].kill().await?;
+    cluster[0].client().member_remove("n2", true).await?;
+    loop {
+        let event = timeout(REPORTED_WITHIN, released.next()).await?;
+        if let MemberEvent::Transition(found) = event.context("the watch has ended")?? {
+            assert!(found.name.is_some(), "{found:?}");
+            if found.what == MemberEventKind::Left {
+                break;
+            }
+        }
+    }
     cluster.end().await
 }
 
@@ -328,6 +374,16 @@ impl Following {
                 | MemberEvent::Member(_)
                 | MemberEvent::Synced { .. }
                 | MemberEvent::Lagged => {}
+            }
+        }
+    }
+
+    /// Waits for changed labels, and returns them with the name of the member.
+    async fn labels(&mut self) -> anyhow::Result<String> {
+        loop {
+            let line = self.until(|_| true).await?;
+            if let ExtendedMemberEvent::Labels(changed) = serde_json::from_str(&line)? {
+                return Ok(format!("{}: {}", changed.name, changed.labels));
             }
         }
     }

@@ -167,6 +167,7 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
             Ok(Observation::when(degraded, || format!("{shown:?}")))
         })
         .await?;
+    let read = cluster[2].run_line("table get app t k").await?;
     let waited = cluster[2].run(&["network", "inspect", "app"]).await?;
     let status: Value = cluster[2].run(&["--json", "status"]).await?.json()?;
     inside(&host, &["nft", "delete table inet no_streams"])?;
@@ -176,6 +177,13 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
 
     assert!(waited.done()?.contains("degraded"), "{waited:?}");
     assert_eq!(status["sync"]["degraded"], 1);
+    read.refused(6, &["has not synced network app"])?;
+    assert!(
+        status["problems"]
+            .to_string()
+            .contains("refuses to read tables"),
+        "{status}"
+    );
     late.done()?;
     let got = cluster[2].run(&["table", "get", "app", "t", "k"]).await?;
     assert_eq!(got.done()?, large);
