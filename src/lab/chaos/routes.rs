@@ -4,11 +4,11 @@
 //! their histories stay exact. Routes that change the cluster itself (members, keys, labels, pools) are not called, because the
 //! cluster may belong to the user.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use tokio::time::sleep;
+use tokio::{sync::RwLock, time::sleep};
 use weft_api::http::types::{CreateEndpoint, CreateNetwork};
 use weft_core::model::Name;
 
@@ -100,13 +100,18 @@ enum Route {
     RemoveEndpoint,
 }
 
-/// Sends requests until it is dropped.
-pub(super) async fn abandon_requests(slots: Vec<NodeSlot>, impatience: Impatience, seed: u64) {
+/// Sends requests until it is dropped, except while `pause` is held for writing.
+pub(super) async fn abandon_requests(
+    slots: Vec<NodeSlot>,
+    impatience: Impatience,
+    pause: Arc<RwLock<()>>,
+    seed: u64,
+) {
     let mut rng = StdRng::seed_from_u64(seed);
     // The timeout follows the duration of each route, so that requests end at all stages on any machine.
     let mut durations = BTreeMap::new();
     loop {
-        sleep(REQUEST_INTERVAL).await;
+        drop(pause.read().await);
         let slot = &slots[rng.random_range(0..slots.len())];
         let (route, copies) = if rng.random_ratio(1, DATAPLANE_ONE_IN) {
             (DATAPLANE, DATAPLANE_COPIES)
@@ -120,6 +125,8 @@ pub(super) async fn abandon_requests(slots: Vec<NodeSlot>, impatience: Impatienc
             Some(_responses) => (*duration / 2).max(DURATION_MIN),
             None => (*duration * 2).min(DURATION_MAX),
         };
+        // Other nodes may still work for an abandoned request, so a slow machine gets fewer of them.
+        sleep(REQUEST_INTERVAL + *duration * 2).await;
     }
 }
 

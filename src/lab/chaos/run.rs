@@ -1,10 +1,10 @@
 //! One run: starts the clients, executes rounds of faults, and checks the cluster after each.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, bail};
 use futures_util::future::OptionFuture;
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{sync::RwLock, task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 use weft_output::Output;
 
@@ -38,6 +38,8 @@ use crate::{
 
 /// Time without faults before each round.
 const REST: Duration = Duration::from_secs(2);
+/// Time limit of one verification. It reads all tables and kernels, so on a busy machine it takes much longer than other calls.
+const VERIFIED_WITHIN: Duration = Duration::from_secs(90);
 
 /// A cluster with its clients.
 pub(super) struct ChaosRun<'a> {
@@ -61,6 +63,7 @@ struct ChaosClients {
     failures: FailureMonitor,
     /// `None` if a program of the run lacks the guarantees.
     guarantees: Option<GuaranteeClients>,
+    routes_pause: Arc<RwLock<()>>,
     _routes: JoinSet<()>,
 }
 
@@ -111,6 +114,7 @@ impl<'a> ChaosRun<'a> {
             let allocations =
                 AllocationClients::start(&cluster.slots, permanent, recorder, report.seed).await;
             let mut guarantees = None;
+            let routes_pause = Arc::<RwLock<()>>::default();
             let mut routes = JoinSet::new();
             if report.guarantees_skipped.is_none() {
                 let slots = &cluster.slots;
@@ -119,6 +123,7 @@ impl<'a> ChaosRun<'a> {
                 routes.spawn(routes::abandon_requests(
                     slots.clone(),
                     impatience.clone(),
+                    routes_pause.clone(),
                     report.seed,
                 ));
             }
@@ -128,6 +133,7 @@ impl<'a> ChaosRun<'a> {
                 allocations,
                 failures: FailureMonitor::start(&cluster.slots, &subscribers.of_nodes),
                 guarantees,
+                routes_pause,
                 _routes: routes,
             });
         }
@@ -250,6 +256,8 @@ impl<'a> ChaosRun<'a> {
         let Some(clients) = &mut self.clients else {
             return;
         };
+        // Its verifications and diagnoses would compete with those of the checks.
+        let _pause = clients.routes_pause.write().await;
         let limit = self.converge_within;
         let (violations, writes) = clients.entries.check(limit).await;
         self.report.violations.extend(violations);
@@ -330,7 +338,8 @@ impl<'a> ChaosRun<'a> {
 
 /// Compares the replicas and the kernels of all nodes, as `weft debug verify` does.
 async fn verify(through: &NodeSlot) -> anyhow::Result<()> {
-    let verified = through.client.verify().await?;
+    let client = through.client.clone().with_deadline(VERIFIED_WITHIN);
+    let verified = client.verify().await?;
     if let Some(difference) = verified.differences.first() {
         let network = difference
             .network
