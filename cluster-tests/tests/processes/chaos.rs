@@ -20,6 +20,12 @@ use crate::{
     lab::{list, processes_in, run, until_clean, weft, weft_as_root},
 };
 
+/// While three of five nodes are stopped, the others take over their keys, and cannot replicate a write to more than one node. At
+/// least two of the three start in the same second. Node 5 starts behind a partition, so its history of changes differs.
+const RETURNING_OWNERS: &str = "\
+    [[fault]]\ntype = 'kill'\nnodes = [3, 4, 5]\nfor = '10s'\n\
+    [[fault]]\ntype = 'partition'\nnodes = 5\noverlap-after = '9s'\nfor = '5s'";
+
 #[tokio::test]
 #[ignore = "needs user namespaces"]
 async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
@@ -40,8 +46,47 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
     assert!(report["calls"]["create endpoint"]["ok"].as_u64() > Some(50));
     assert!(report["writes"].as_u64() > Some(50));
     assert!(report["driver_events"].as_u64() > Some(10));
+    for cases in ["reads", "moved_watches", "demands"] {
+        assert!(report["judged"][cases].as_u64() > Some(0), "{cases}");
+    }
+    assert!(report["abandoned_requests"].as_u64() > Some(10));
     assert!(!list(&report["latency"]).is_empty());
     assert_eq!(fs::read_dir(&place)?.count(), 0);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn guarantees_of_tables_hold_when_former_owners_return() -> anyhow::Result<()> {
+    let place = with_scenario(RETURNING_OWNERS)?;
+
+    let ran = run(chaos(&place, "--nodes 5 --seed 1 --scenario s.toml")).await?;
+
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    assert_eq!(report["violations"], Value::Array(Vec::new()));
+    for (cases, count) in report["judged"].as_object().context("no counts")? {
+        assert!(count.as_u64() > Some(0), "{cases}: {}", report["judged"]);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces and the program of release 0.4.0"]
+async fn release_without_the_guarantees_of_tables_violates_their_checks() -> anyhow::Result<()> {
+    let place = with_scenario(RETURNING_OWNERS)?;
+    let line = format!(
+        "--nodes 5 --seed 1 --scenario s.toml --converge-within 5s --program {}",
+        Release("0.4.0").program()?
+    );
+
+    let ran = run(chaos(&place, &line)).await?;
+
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    let failed = failed_checks(&report);
+    for check in ["last_write_wins", "complete_reads", "complete_watches"] {
+        assert!(failed.contains(check), "{check}: {}", report["violations"]);
+    }
     Ok(())
 }
 
@@ -118,7 +163,11 @@ async fn each_defect_of_endpoints_violates_its_check() -> anyhow::Result<()> {
             "3s",
             &["kernels", "subscribers"],
         ),
-        ("skip-failures,log-error", "20s", &["failures", "logs"]),
+        (
+            "skip-failures,log-error,ignore-min-nodes",
+            "20s",
+            &["failures", "logs", "replication_on_demand"],
+        ),
     ];
     for (defects, length, checks) in cases {
         let place = with_scenario(&format!(
@@ -326,12 +375,12 @@ async fn cluster_stays_correct_during_upgrade_and_rollback() -> anyhow::Result<(
 }
 
 #[tokio::test]
-#[ignore = "needs user namespaces and the program of the previous release"]
+#[ignore = "needs user namespaces and the program of release 0.3.0"]
 async fn run_without_any_fault_is_incomplete() -> anyhow::Result<()> {
     let place = with_scenario("[[fault]]\ntype = 'clock'\nnodes = 1\nstep = '1s'\nfor = '0s'")?;
     let line = format!(
         "--nodes 3 --scenario s.toml --program {} -- true",
-        Release::PREVIOUS.program()?
+        Release("0.3.0").program()?
     );
 
     let ran = run(chaos(&place, &line)).await?;
