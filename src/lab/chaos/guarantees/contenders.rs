@@ -138,10 +138,7 @@ impl Contenders {
         judged.restored_entries += next.restored;
         let mut keys = table.keys();
         for (key, known) in keys.iter() {
-            known
-                .history
-                .check_times(faults)
-                .with_context(|| key.clone())?;
+            known.history.check_times().with_context(|| key.clone())?;
         }
         keys.retain(|key, _| next.values.contains_key(key));
         Ok(())
@@ -197,7 +194,7 @@ impl ContestedTable {
         let writers = Vec::from_iter((first..first + WRITERS).map(|node| node % self.slots.len()));
         let known = ContestedKey {
             writers: writers.clone(),
-            history: KeyHistory::new(self.recorder.now_ms()),
+            history: KeyHistory::default(),
         };
         self.keys().insert(key.clone(), known);
         let blob = Blob::from(key.as_str());
@@ -235,7 +232,7 @@ impl ContestedTable {
             let visible = values.get(key).map(String::as_str);
             restored +=
                 u64::from(visible.is_some_and(|value| known.history.is_restored(value, faults)));
-            let checked = known.history.check_winner(visible, faults);
+            let checked = known.history.check_winner(visible);
             conflicts += u64::from(checked.with_context(|| key.clone())?);
         }
         Ok(Winners {

@@ -6,17 +6,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
-use weft_core::model::Hlc;
 
-use crate::{chaos::report::FaultReport, faults::FaultKind};
-
-/// How long a node uses its measurement of another node's clock.
-const CLOCKS_REMEMBERED_MS: u64 = 5 * 60_000;
+use crate::chaos::report::FaultReport;
 
 /// The writes of one key, and the times with which its values were read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyHistory {
-    created_ms: u64,
     owners: BTreeMap<usize, OwnerWrites>,
     values: BTreeMap<String, ValueSightings>,
 }
@@ -38,13 +33,6 @@ struct ValueSightings {
 }
 
 impl KeyHistory {
-    pub(super) fn new(created_ms: u64) -> Self {
-        Self {
-            created_ms,
-            ..Self::default()
-        }
-    }
-
     /// Records a put, or with `None` a delete, that was not rejected.
     pub(super) fn record_write(&mut self, node: usize, value: Option<String>, is_confirmed: bool) {
         let writes = self.owners.entry(node).or_default();
@@ -73,11 +61,9 @@ impl KeyHistory {
     }
 
     /// Checks that each value was always read with the same time.
-    pub(super) fn check_times(&self, faults: &[FaultReport]) -> anyhow::Result<()> {
+    pub(super) fn check_times(&self) -> anyhow::Result<()> {
         for (value, seen) in &self.values {
-            if let Some(rewritten_ms) = seen.rewritten_ms
-                && !self.may_be_republished(faults)
-            {
+            if let Some(rewritten_ms) = seen.rewritten_ms {
                 bail!(
                     "the time of {value:?} changed from {} to {rewritten_ms} without a write",
                     seen.written_ms
@@ -88,11 +74,7 @@ impl KeyHistory {
     }
 
     /// Checks the value that a recovered cluster shows. Returns whether its time was compared with that of another entry.
-    pub(super) fn check_winner(
-        &self,
-        visible: Option<&str>,
-        faults: &[FaultReport],
-    ) -> anyhow::Result<bool> {
+    pub(super) fn check_winner(&self, visible: Option<&str>) -> anyhow::Result<bool> {
         let Some(visible) = visible else {
             for writes in self.owners.values() {
                 if let Some(value) = &writes.confirmed {
@@ -108,7 +90,7 @@ impl KeyHistory {
             bail!("it is {visible:?}, which was rejected, replaced or deleted");
         };
         let time = |value: &str| Some(self.values.get(value)?.written_ms);
-        let Some(visible_ms) = time(visible).filter(|_| !self.may_be_republished(faults)) else {
+        let Some(visible_ms) = time(visible) else {
             return Ok(false);
         };
         let mut is_compared = false;
@@ -129,14 +111,14 @@ impl KeyHistory {
         Ok(is_compared)
     }
 
-    /// Returns whether the time of a value is judged, and its owner has restarted since it was first read.
+    /// Returns whether the owner of a value has restarted since that was first read.
     pub(super) fn is_restored(&self, value: &str, faults: &[FaultReport]) -> bool {
         let Some((owner, seen)) = self.owner_of(value).zip(self.values.get(value)) else {
             return false;
         };
         let is_restart =
             |fault: &FaultReport| fault.restarts(owner) && seen.first_ms < fault.end_ms;
-        faults.iter().any(is_restart) && !self.may_be_republished(faults)
+        faults.iter().any(is_restart)
     }
 
     /// Returns the node whose entry may have this value.
@@ -147,25 +129,6 @@ impl KeyHistory {
                 .any(|possible| possible == Some(value))
                 .then_some(*node)
         })
-    }
-
-    /// Returns whether an entry may have been so far ahead of its owner's clock that it got a new time. That needs a large step
-    /// of a clock while the key existed, or two recent steps in one direction, which a node may still regard as the majority.
-    fn may_be_republished(&self, faults: &[FaultReport]) -> bool {
-        let mut recent = [0, 0];
-        for fault in faults {
-            if let FaultKind::Clock { step_ms } = fault.kind
-                && u128::from(step_ms.unsigned_abs()) >= Hlc::DRIFT_MAX.as_millis() / 4
-            {
-                if fault.end_ms >= self.created_ms {
-                    return true;
-                }
-                if fault.end_ms + CLOCKS_REMEMBERED_MS >= self.created_ms {
-                    recent[usize::from(step_ms > 0)] += fault.nodes.len();
-                }
-            }
-        }
-        recent.iter().any(|clocks| *clocks >= 2)
     }
 }
 
@@ -181,83 +144,64 @@ impl OwnerWrites {
 #[cfg(test)]
 mod tests {
     use super::{super::fixtures::fault, *};
+    use crate::faults::FaultKind;
 
     #[test]
     fn only_the_newest_entry_may_be_visible() {
-        let history = takeover(0);
+        let history = takeover();
 
-        assert_eq!(allowed(&history, &[]), [Some("new")]);
-        assert!(history.check_winner(Some("new"), &[]).unwrap());
+        assert_eq!(allowed(&history), [Some("new")]);
+        assert!(history.check_winner(Some("new")).unwrap());
     }
 
     #[test]
     fn removal_or_loss_of_the_winner_shows_the_next_entry() {
-        let mut removed = takeover(0);
-        let mut lost = takeover(0);
+        let mut removed = takeover();
+        let mut lost = takeover();
 
         removed.record_write(1, None, true);
         lost.record_loss(1);
 
-        assert_eq!(allowed(&removed, &[]), [Some("old")]);
-        assert_eq!(allowed(&lost, &[]), [Some("old")]);
-        assert!(!removed.check_winner(Some("old"), &[]).unwrap());
+        assert_eq!(allowed(&removed), [Some("old")]);
+        assert_eq!(allowed(&lost), [Some("old")]);
+        assert!(!removed.check_winner(Some("old")).unwrap());
     }
 
     #[test]
     fn write_without_a_response_may_or_may_not_take_effect() {
-        let mut history = takeover(0);
+        let mut history = takeover();
 
         history.record_write(1, None, false);
         history.record_write(2, Some("other".to_owned()), false);
 
-        assert_eq!(
-            allowed(&history, &[]),
-            [Some("old"), Some("new"), Some("other")]
-        );
+        assert_eq!(allowed(&history), [Some("old"), Some("new"), Some("other")]);
     }
 
     #[test]
     fn either_entry_of_one_millisecond_may_win() {
-        let mut history = takeover(0);
+        let mut history = takeover();
 
         put(&mut history, 2, "other", 200);
 
-        assert_eq!(allowed(&history, &[]), [Some("new"), Some("other")]);
+        assert_eq!(allowed(&history), [Some("new"), Some("other")]);
     }
 
     #[test]
     fn new_time_after_a_restart_is_detected() {
-        let mut history = takeover(0);
+        let mut history = takeover();
         let faults = [fault(FaultKind::Kill, &[0])];
-        assert!(history.check_times(&faults).is_ok());
+        assert!(history.check_times().is_ok());
 
         history.record_read(6_000, "old".to_owned(), 300);
 
-        assert!(history.check_times(&faults).is_err());
-        assert_eq!(allowed(&history, &faults), [Some("new")]);
+        assert!(history.check_times().is_err());
+        assert_eq!(allowed(&history), [Some("new")]);
         assert!(history.is_restored("old", &faults));
         assert!(!history.is_restored("new", &faults));
     }
 
-    #[test]
-    fn only_a_large_and_recent_step_of_clocks_explains_a_new_time() {
-        let is_explained = |created_ms, step_ms, nodes: &[usize]| {
-            let mut history = takeover(created_ms);
-            history.record_read(created_ms, "new".to_owned(), 50);
-            history
-                .check_times(&[fault(FaultKind::Clock { step_ms }, nodes)])
-                .is_ok()
-        };
-
-        assert!(is_explained(0, 600_000, &[1]));
-        assert!(is_explained(6_000, -600_000, &[0, 2]));
-        assert!(!is_explained(0, 2_000, &[1]));
-        assert!(!is_explained(6_000, 600_000, &[1]));
-        assert!(!is_explained(400_000, -600_000, &[0, 2]));
-    }
-
-    fn takeover(created_ms: u64) -> KeyHistory {
-        let mut history = KeyHistory::new(created_ms);
+    fn takeover() -> KeyHistory {
+        let mut history = KeyHistory::default();
         put(&mut history, 0, "old", 100);
         put(&mut history, 1, "new", 200);
         history
@@ -268,9 +212,9 @@ mod tests {
         history.record_read(0, value.to_owned(), written_ms);
     }
 
-    fn allowed(history: &KeyHistory, faults: &[FaultReport]) -> Vec<Option<&'static str>> {
+    fn allowed(history: &KeyHistory) -> Vec<Option<&'static str>> {
         let mut values = vec![None, Some("old"), Some("new"), Some("other")];
-        values.retain(|value| history.check_winner(*value, faults).is_ok());
+        values.retain(|value| history.check_winner(*value).is_ok());
         values
     }
 }
