@@ -143,8 +143,10 @@ pub enum ControllerError {
     /// The node has too many labels.
     #[error(transparent)]
     Labels(#[from] LabelError),
-    /// The queue of unsent changes is full. Retry later.
-    #[error("too many changes wait to be sent to other nodes: try again later")]
+    /// The network has too many tables, or this node too many entries in it.
+    #[error(
+        "the limit of tables or entries in this network is reached: delete some, then try again"
+    )]
     Backpressure,
     /// The cluster has no leader. It elects one when a majority of the voters is available.
     #[error(

@@ -71,6 +71,9 @@ impl NetDb {
             (PutMode::Create | PutMode::Upsert, None)
             | (PutMode::Update | PutMode::Upsert, Some(_)) => {}
         }
+        if !replica.has_room_for(table) {
+            return Err(WriteError::Backpressure);
+        }
         let hidden = replica.newest_of_others(self.store.our_id(), table.as_str(), key.as_bytes());
         let earliest = Hlc(hidden.map_or(0, |hidden| hidden.0.saturating_add(1)));
         Ok(self.store.clock.tick(now.wall).max(earliest))

@@ -119,6 +119,11 @@ impl Replica {
         self.keys.seed
     }
 
+    /// Returns whether a table exists, or the limit permits another one.
+    pub(crate) fn has_room_for(&self, table: &TableName) -> bool {
+        self.tables.has_room_for(table.as_str())
+    }
+
     /// Returns the number of stored keys.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
@@ -198,16 +203,16 @@ impl Replica {
         if entry.seq <= log.through {
             return ApplyResult::AlreadyKnown;
         }
-        let Some(table) = self.tables.intern(entry.table) else {
-            return ApplyResult::LimitReached;
-        };
-        let key = (table, entry.key);
         if self.logs[at].entries.len() >= ENTRIES_MAX {
-            let stored = self.keys.get(key);
+            let stored = self.find(entry.table, entry.key);
             if stored.is_none_or(|stored| stored.versions.of(at).is_none()) {
                 return ApplyResult::LimitReached;
             }
         }
+        let Some(table) = self.tables.intern(entry.table) else {
+            return ApplyResult::LimitReached;
+        };
+        let key = (table, entry.key);
         self.touch(at).through = entry.seq;
         let version = KeyVersion {
             log: at,
@@ -225,7 +230,10 @@ impl Replica {
     fn put(&mut self, key: (TableId, &[u8]), version: KeyVersion) -> Option<VisibleChange> {
         let (at, seq, is_delete) = (version.log, version.seq, version.value.is_none());
         let (place, former, before) = match self.keys.place(key, version) {
-            InsertResult::New(place) => (place, None, None),
+            InsertResult::New(place) => {
+                self.tables.add_key(key.0);
+                (place, None, None)
+            }
             InsertResult::Existing(place, version) => {
                 let before = self.visible_entry(place);
                 let former = self.keys.at_mut(place).versions.put(version);
@@ -287,6 +295,7 @@ impl Replica {
         let (_, empty) = self.keys.at_mut(place).versions.take(at);
         let difference = self.visible_change(place, before, self.visible_entry(place));
         if empty {
+            self.tables.remove_key(self.keys.at(place).table);
             self.keys.remove(place);
         }
         difference

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::model::TableName;
 
-/// Limit of tables in one network. Entries of further tables are rejected.
+/// Limit of tables in one network. At the limit, this node begins no further one. It still accepts those of other nodes, up to the
+/// range of [`TableId`], because they may have been written at the same time.
 const TABLES_MAX: usize = 4096;
 
 /// The number of a table, valid only on this node and in this network.
@@ -13,8 +14,16 @@ pub(crate) type TableId = u16;
 /// The tables of one network.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Tables {
-    names: Vec<TableName>,
+    slots: Vec<TableSlot>,
     ids: BTreeMap<TableName, TableId>,
+    /// The numbers of tables whose last key was removed.
+    unused: Vec<TableId>,
+}
+
+#[derive(Clone, Debug)]
+struct TableSlot {
+    name: TableName,
+    keys: usize,
 }
 
 impl Tables {
@@ -22,23 +31,43 @@ impl Tables {
         self.ids.get(name).copied()
     }
 
-    /// Returns the number of a table. `None` if the name is invalid or the limit is reached.
+    /// Returns whether this node may write to a table.
+    pub(crate) fn has_room_for(&self, name: &str) -> bool {
+        self.ids.len() < TABLES_MAX || self.ids.contains_key(name)
+    }
+
+    /// Returns the number of a table. `None` if the name is invalid or no number is free.
     pub(crate) fn intern(&mut self, name: &str) -> Option<TableId> {
         if let Some(id) = self.find(name) {
             return Some(id);
         }
-        if self.names.len() >= TABLES_MAX {
-            return None;
-        }
         let name = TableName::new(name).ok()?;
-        let id = TableId::try_from(self.names.len()).ok()?;
-        self.names.push(name.clone());
-        self.ids.insert(name, id);
+        let id = self.unused.pop();
+        let id = id.or_else(|| TableId::try_from(self.slots.len()).ok())?;
+        self.ids.insert(name.clone(), id);
+        match self.slots.get_mut(usize::from(id)) {
+            Some(slot) => slot.name = name,
+            None => self.slots.push(TableSlot { name, keys: 0 }),
+        }
         Some(id)
+    }
+
+    pub(crate) fn add_key(&mut self, id: TableId) {
+        self.slots[usize::from(id)].keys += 1;
+    }
+
+    /// Counts a removed key. The table ends with its last one.
+    pub(crate) fn remove_key(&mut self, id: TableId) {
+        let slot = &mut self.slots[usize::from(id)];
+        slot.keys -= 1;
+        if slot.keys == 0 {
+            self.ids.remove(&slot.name);
+            self.unused.push(id);
+        }
     }
 
     /// Returns the name of a table.
     pub(crate) fn name(&self, id: TableId) -> &TableName {
-        &self.names[usize::from(id)]
+        &self.slots[usize::from(id)].name
     }
 }

@@ -11,6 +11,7 @@ mod push;
 mod republish;
 mod signing;
 mod sync;
+mod table_limit;
 
 use std::time::Duration;
 
