@@ -8,6 +8,7 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
 use weft_core::{
     diagnosis::{
         Severity,
@@ -222,6 +223,21 @@ impl Controller {
         self.context
             .run_to_completion(async move { this.leave_now(force).await })
             .await
+    }
+
+    /// As [`Self::leave`], and keeps the guard of the attempt until its end, even if the caller stops waiting.
+    #[doc(hidden)]
+    pub async fn finish_leave(
+        &self,
+        attempt: OwnedMutexGuard<()>,
+        force: bool,
+    ) -> Result<bool, ControllerError> {
+        let this = self.clone();
+        let left = async move {
+            let _attempt = attempt;
+            this.leave_now(force).await
+        };
+        self.context.run_to_completion(left).await
     }
 
     /// Waits until this node has left the cluster.

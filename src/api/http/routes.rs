@@ -336,7 +336,7 @@ async fn show_token(api: &Api, rotate: bool) -> JsonResult<Token> {
 }
 
 async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResult<Left> {
-    let _attempt = api.controller.trust.removal.begin_leave().await;
+    let attempt = api.controller.trust.removal.begin_leave().await;
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
     if !requested.force && others == 0 {
@@ -364,7 +364,10 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResu
             format!("{needed}, or use --force, which can leave the cluster without a leader");
         return Err(Failure::new(Code::NotReady, message));
     }
-    let is_removed = api.controller.leave(requested.force).await?;
+    let is_removed = api
+        .controller
+        .finish_leave(attempt, requested.force)
+        .await?;
     Ok(Json(Left {
         cluster: status.cluster,
         node: status.node,
