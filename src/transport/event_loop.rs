@@ -257,6 +257,10 @@ impl EventLoop {
                 limit,
                 reply,
             } => {
+                // Abandoned barriers must not use up the limit.
+                for (id, _) in self.barriers.extract_if(.., |_, reply| reply.is_closed()) {
+                    self.node.cancel_barrier(id);
+                }
                 let id = self.node.applied(now, version, now.instant + limit);
                 self.barriers.insert(id, reply);
             }

@@ -1,7 +1,7 @@
 //! Sends requests to the node's event loop. The loop owns all state, so no locks are needed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{
         Arc,
@@ -298,7 +298,11 @@ impl Handle {
 
     /// Returns the other live members that have acknowledged this node's log in a network up to an entry number.
     #[doc(hidden)]
-    pub async fn acknowledged(&self, network: NetworkId, seq: u64) -> Result<Vec<NodeId>, Stopped> {
+    pub async fn acknowledged(
+        &self,
+        network: NetworkId,
+        seq: u64,
+    ) -> Result<BTreeSet<NodeId>, Stopped> {
         self.ask(move |node, _| node.netdb().acknowledged(network, seq).collect())
             .await
     }
@@ -307,6 +311,13 @@ impl Handle {
     #[doc(hidden)]
     pub async fn mark_founded(&self) -> Result<(), Stopped> {
         self.ask(|node, now| node.mark_synced(now, Vec::new()))
+            .await
+    }
+
+    /// See [`Node::is_sync_overdue`].
+    #[doc(hidden)]
+    pub async fn is_sync_overdue(&self, limit: Duration) -> Result<bool, Stopped> {
+        self.ask(move |node, now| node.is_sync_overdue(now.instant, limit))
             .await
     }
 

@@ -154,6 +154,25 @@ async fn revision_of_another_history_gives_a_new_list() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn watch_ends_with_its_network() -> anyhow::Result<()> {
+    let cluster = with_network(1).await?;
+    let query = WatchQuery {
+        network: "app".to_owned(),
+        ..WatchQuery::default()
+    };
+    let mut watch = cluster[0].client().watch(&query).await?;
+
+    succeed(&cluster[0], "network rm app").await?;
+
+    let mut last = None;
+    while let Some(event) = timeout(Duration::from_mins(1), watch.next()).await? {
+        last = Some(event?);
+    }
+    assert!(matches!(last, Some(WatchEvent::State { sync: None, .. })));
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn writer_can_demand_a_number_of_nodes() -> anyhow::Result<()> {
     let mut cluster = with_network(2).await?;
     cluster[1].kill().await?;

@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft::api::http::types::SyncState;
 
-use crate::WEFT;
+use crate::{WEFT, released::until_entries};
 
 #[tokio::test]
 #[ignore = "slow; .ci/run runs it"]
@@ -167,7 +167,10 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
             Ok(Observation::when(degraded, || format!("{shown:?}")))
         })
         .await?;
-    let read = cluster[2].run_line("table get app t k").await?;
+    let (read, watched) = tokio::try_join!(
+        cluster[2].run_line("table get app t k"),
+        cluster[2].run_line("table watch app")
+    )?;
     let waited = cluster[2].run(&["network", "inspect", "app"]).await?;
     let status: Value = cluster[2].run(&["--json", "status"]).await?.json()?;
     inside(&host, &["nft", "delete table inet no_streams"])?;
@@ -177,6 +180,7 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
 
     assert!(waited.done()?.contains("degraded"), "{waited:?}");
     assert_eq!(status["sync"]["degraded"], 1);
+    watched.refused(6, &["has not synced network app"])?;
     read.refused(6, &["has not synced network app"])?;
     assert!(
         status["problems"]
@@ -187,6 +191,41 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
     late.done()?;
     let got = cluster[2].run(&["table", "get", "app", "t", "k"]).await?;
     assert_eq!(got.done()?, large);
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn node_that_started_alone_denies_no_entry_of_a_returned_peer() -> anyhow::Result<()> {
+    let underlay = Underlay::create(2)?;
+    let host = underlay.host(0).path();
+    let mut cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 2).await?;
+    cluster.create_network(0, "app").await?;
+    let large = "v".repeat(4_000);
+    cluster[1]
+        .run(&["table", "put", "app", "t", "k", &large])
+        .await?
+        .done()?;
+    cluster[0].stop().await?;
+    cluster.underlay()?.plug(1, false)?;
+    cluster[0].start()?;
+    cluster
+        .until_on(&[0], "the node is synced without a peer", async |node| {
+            let shown = node.client().network("app").await?.sync;
+            Ok(Observation::when(shown == Some(SyncState::Synced), || {
+                format!("{shown:?}")
+            }))
+        })
+        .await?;
+
+    inside(&host, &["nft", NO_STREAMS])?;
+    cluster.underlay()?.plug(1, true)?;
+    cluster.until_members(2).await?;
+
+    let read = cluster[0].run_line("table get app t k").await?;
+    read.refused(6, &["has not synced network app"])?;
+    inside(&host, &["nft", "delete table inet no_streams"])?;
+    until_entries(&cluster, "app", "t", &[&format!("k={large}")]).await?;
     cluster.end().await
 }
 

@@ -24,12 +24,16 @@ struct PendingEvents {
 struct EntryWatchState {
     watcher: Watcher,
     pending: PendingEvents,
+    /// Whether the network was removed. A later one with its name needs a new watch.
+    is_detached: bool,
     stop: CancellationToken,
     /// Limits the number of watches; released when the stream is dropped.
     _slot: OwnedSemaphorePermit,
 }
 
-/// Returns the events of a watcher, until the daemon stops. Entries of a snapshot are converted one by one while the client reads.
+/// Returns the events of a watcher, until the daemon stops or the network is removed.
+///
+/// Entries of a snapshot are converted one by one while the client reads.
 pub(super) fn events(
     watcher: Watcher,
     from: Option<u64>,
@@ -42,6 +46,7 @@ pub(super) fn events(
             synced: from,
             ..PendingEvents::default()
         },
+        is_detached: false,
         stop,
         _slot: slot,
     };
@@ -53,6 +58,9 @@ pub(super) fn events(
 
 impl EntryWatchState {
     async fn next(&mut self) -> Option<WatchEvent> {
+        if self.is_detached {
+            return None;
+        }
         loop {
             if let Some(entry) = self.pending.entries.next() {
                 return Some(WatchEvent::Entry(views::entry(entry)));
@@ -78,6 +86,7 @@ impl EntryWatchState {
                     network,
                     state: sync,
                 } => {
+                    self.is_detached = sync.is_none();
                     return Some(WatchEvent::State { network, sync });
                 }
                 runtime::WatcherEvent::Lagged => return Some(WatchEvent::Lagged),

@@ -8,11 +8,12 @@ use weft_core::{
     model::{Generation, Name, NetworkId, NodeId},
     netdb::BarrierResult,
     node::PropagationDelays,
+    tables::NODES,
 };
 
 use crate::{Context, ControllerError};
 
-/// Interval at which a barrier is repeated while too few members are alive.
+/// Interval at which a barrier is repeated while members have not attached, or too few are alive.
 const REPEAT_EVERY: Duration = Duration::from_millis(50);
 
 /// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
@@ -80,8 +81,8 @@ impl Context {
         self.barrier(network.id, limit).await
     }
 
-    /// Repeats a barrier until at least `min_nodes` other members have acknowledged it. Also returns their number, which may be lower
-    /// after `limit`.
+    /// Repeats a barrier until all live members have acknowledged it, and they are at least `min_nodes`, or until `limit`. Also returns
+    /// the number of those that have. Every member attaches to every network, so one that has not yet counts as lacking.
     pub(crate) async fn counted_barrier(
         &self,
         network: NetworkId,
@@ -91,14 +92,23 @@ impl Context {
         let deadline = self.now() + limit;
         let left = || deadline.saturating_duration_since(self.now());
         loop {
-            let applied = self.barrier(network, left()).await?;
-            let mut nodes = self
+            let mut applied = self.barrier(network, left()).await?;
+            let mut confirmed = self
                 .handle
                 .acknowledged(network, applied.version.seq)
                 .await?;
-            nodes.retain(|node| applied.lacking.iter().all(|lacking| lacking.node != *node));
-            if nodes.len() >= min_nodes || left().is_zero() {
-                return Ok((applied, nodes.len()));
+            for lacking in &applied.lacking {
+                confirmed.remove(&lacking.node);
+            }
+            let live = self.handle.live_members().await?.into_iter();
+            let lacking = live
+                .map(|(node, _)| node)
+                .filter(|node| *node != self.node && !confirmed.contains(node));
+            let lacking: Vec<NodeId> = lacking.collect();
+            applied.applied = lacking.is_empty();
+            if (applied.applied && confirmed.len() >= min_nodes) || left().is_zero() {
+                applied.lacking = self.lagging_members(lacking).await?;
+                return Ok((applied, confirmed.len()));
             }
             tokio::time::sleep(REPEAT_EVERY.min(left())).await;
         }
@@ -120,11 +130,6 @@ impl Context {
             BarrierResult::Everywhere => self.other_members(network).await?,
             BarrierResult::TimedOut(nodes) => nodes.into_iter().collect(),
         };
-        let mut names = self.node_names().await?;
-        let named = |node| LaggingMember {
-            node,
-            name: names.remove(&node),
-        };
         Ok(Applied {
             network,
             version: LogPosition {
@@ -133,8 +138,20 @@ impl Context {
                 seq: version.seq,
             },
             applied: lacking.is_empty(),
-            lacking: lacking.into_iter().map(named).collect(),
+            lacking: self.lagging_members(lacking).await?,
         })
+    }
+
+    async fn lagging_members(
+        &self,
+        nodes: Vec<NodeId>,
+    ) -> Result<Vec<LaggingMember>, ControllerError> {
+        let mut records = self.handle.records(NODES, &nodes).await?;
+        let named = |node| LaggingMember {
+            node,
+            name: records.remove(&node).map(|record| record.name),
+        };
+        Ok(nodes.into_iter().map(named).collect())
     }
 
     /// Returns how long the entries of other nodes have taken to arrive.

@@ -186,8 +186,7 @@ impl NetworkTables {
         prefix: Vec<u8>,
         from: Option<u64>,
     ) -> Result<Watcher, ControllerError> {
-        let network = self.find_network(network).await?;
-        self.readiness.wait_during_start(network).await?;
+        let network = self.readable_network(network).await?;
         let from = match from {
             // The name may have belonged to another network at that revision.
             Some(after) if !self.handle.can_resume(network, after).await? => Some(EXPIRED_REVISION),

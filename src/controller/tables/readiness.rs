@@ -9,7 +9,6 @@ use tokio::time::{Instant, sleep};
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{NetworkId, NetworkRecord},
-    netdb::SyncState,
 };
 use weft_store::Store;
 use weft_transport::{Handle, Stopped};
@@ -106,13 +105,13 @@ impl TableReadiness {
         Err(not_synced(network, &format!("network {name}")))
     }
 
-    /// As [`Self::wait_during_start`], but fails without the entries of this node.
+    /// Waits until this node has attached to a network and has published its own entries, and fails after the time limit.
     pub(super) async fn require_restored(
         &self,
         network: NetworkId,
         name: &str,
     ) -> Result<(), ControllerError> {
-        if self.is_restored() {
+        if self.is_restored() && self.handle.synced().borrow().contains_key(&network) {
             return Ok(self.wait_during_start(network).await?);
         }
         self.require(network, name).await
@@ -138,19 +137,11 @@ impl TableReadiness {
 impl FaultSource for TableReadiness {
     fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
         Box::pin(async {
-            let states = self.handle.synced().borrow().clone();
-            let degraded = states
-                .iter()
-                .find(|(_, state)| **state == SyncState::Degraded);
-            let Some((&network, _)) = degraded else {
-                return Ok(Vec::new());
-            };
-            if self.started.elapsed() < WAIT_MAX || self.handle.is_complete(network).await? {
+            if !self.handle.is_sync_overdue(WAIT_MAX).await? {
                 return Ok(Vec::new());
             }
-            let message =
-                "this node cannot fetch the entries of live members, and refuses to read tables";
-            let remedy = "permit TCP connections to the addresses that `weft members` shows";
+            let message = "this node has not received the entries of live members, and refuses to read tables";
+            let remedy = "check that the TCP port of Weft is open between the nodes";
             let fault = FaultCode::NotSynced.problem(FaultSubject::ThisNode, message);
             Ok(vec![fault.with_remedy(": ", remedy)])
         })

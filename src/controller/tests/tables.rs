@@ -1,9 +1,12 @@
-//! Built-in tables: users and drivers cannot write them, and drivers can follow those of the cluster scope.
+//! Tables: the protection of built-in ones, those of the cluster scope, and the wait for other nodes.
 
+use std::{pin::pin, time::Duration};
+
+use futures_util::FutureExt;
 use tempfile::tempdir;
 use weft_core::{
     model::{NetworkId, NodeId, TableEntry, TableName, Value},
-    netdb::PutMode,
+    netdb::{ATTACH_TABLE, BarrierResult, PutMode},
     tables::{LABELS, NETWORKS},
 };
 
@@ -78,4 +81,55 @@ async fn driver_follows_tables_of_the_cluster_scope() {
         (decided.owner, network.name),
         (NodeId::CLUSTER, name("app"))
     );
+}
+
+#[tokio::test]
+async fn live_member_that_has_not_attached_lacks_the_changes() {
+    let mut cluster = TestCluster::new();
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
+    b.connect(&a).await;
+    let network = cluster.network("app", &[&a, &b]).await.id;
+    let applied = async |limit, min_nodes| {
+        let waited = a.controller.tables.applied("app", limit, min_nodes);
+        waited.await.unwrap()
+    };
+    assert_eq!(applied(Duration::from_mins(1), 1).await.1, 1);
+
+    b.controller.parts.handle.detach(network).await.unwrap();
+    a.until(NetworkId::CLUSTER, ATTACH_TABLE, |entries| entries == 1)
+        .await;
+
+    let (result, confirmed) = applied(Duration::from_millis(100), 0).await;
+    assert_eq!((result.applied, confirmed), (false, 0));
+    assert_eq!(result.lacking[0].node, NodeId(2));
+}
+
+#[tokio::test]
+async fn abandoned_barriers_do_not_fail_the_next_one() {
+    let mut cluster = TestCluster::new();
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
+    b.connect(&a).await;
+    let network = cluster.network("app", &[&a, &b]).await.id;
+    a.until(NetworkId::CLUSTER, ATTACH_TABLE, |entries| entries == 2)
+        .await;
+    b.stop().await;
+    super::join(&a, "web").await;
+    let handle = &a.controller.parts.handle;
+    let limit = Duration::from_mins(1);
+
+    for _ in 0..1_100 {
+        let mut barrier = pin!(handle.applied(network, limit));
+        // The first poll requests the position, and the second one the barrier.
+        barrier.as_mut().now_or_never();
+        handle.now().await.unwrap();
+        barrier.now_or_never();
+    }
+
+    // It ends when the peer is down.
+    let (_, result) = handle.applied(network, limit).await.unwrap();
+    assert_eq!(result, BarrierResult::Everywhere);
 }

@@ -86,6 +86,11 @@ impl Barriers {
         id
     }
 
+    /// Ends a barrier without a result.
+    pub(super) fn cancel(&mut self, id: BarrierId) {
+        self.waiting.remove(&id);
+    }
+
     /// Returns the next finished barrier.
     pub(super) fn poll(&mut self) -> Option<(BarrierId, BarrierResult)> {
         self.ended.pop_front()

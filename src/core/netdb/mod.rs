@@ -282,6 +282,19 @@ impl NetDb {
         Some(self.sync.is_synced(network))
     }
 
+    /// Returns the networks that are in their initial sync, with its start.
+    pub(crate) fn initial_syncs(&self) -> impl Iterator<Item = (NetworkId, Instant)> {
+        self.sync.initial_syncs()
+    }
+
+    /// Returns whether a sync or a digest of a peer has confirmed the entries of a network, or no peer carries it.
+    pub(crate) fn is_compared(&self, network: NetworkId) -> bool {
+        self.sync.is_compared(network)
+            || self
+                .attached(network)
+                .all(|node| node == self.store.our_id())
+    }
+
     /// Returns the live nodes attached to a network, including this node.
     pub fn attached(&self, network: NetworkId) -> impl Iterator<Item = NodeId> {
         self.store.owners().attached(network)
@@ -458,6 +471,10 @@ impl NetDb {
         self.attached(network).filter(move |node| {
             *node != self.store.our_id() && self.store.progress(network, *node) >= seq
         })
+    }
+
+    pub(crate) fn cancel_barrier(&mut self, id: BarrierId) {
+        self.barriers.cancel(id);
     }
 
     /// Returns the next finished barrier.

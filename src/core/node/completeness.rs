@@ -6,7 +6,7 @@ use super::Node;
 use crate::{
     membership::{MemberStatus, TransitionCause},
     model::{Instant, NetworkId, NodeId},
-    netdb::ACCEPT_UNSYNCED_AFTER,
+    netdb::{ACCEPT_UNSYNCED_AFTER, SyncState},
 };
 
 /// For this long after the start, the member list from disk may be outdated.
@@ -19,6 +19,9 @@ impl Node {
         let Some(is_synced) = self.netdb.is_synced(network) else {
             return false;
         };
+        if self.awaits_returned_peer(network) || self.awaits_returned_peer(NetworkId::CLUSTER) {
+            return false;
+        }
         if is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true) {
             return now >= self.started + LIST_UPDATED_WITHIN || !self.hides_unchecked_owner();
         }
@@ -28,6 +31,38 @@ impl Node {
         }
         // In a large cluster, it takes long to declare each silent member down.
         self.opener.opened() == 0 || self.membership.alive().next().is_none()
+    }
+
+    /// Returns whether a network has been incomplete for at least `limit`.
+    #[doc(hidden)]
+    pub fn is_sync_overdue(&self, now: Instant, limit: Duration) -> bool {
+        if self
+            .synced_alone
+            .iter()
+            .any(|network| self.awaits_returned_peer(*network))
+        {
+            let mut peers = self
+                .membership
+                .alive()
+                .filter_map(|node| self.membership.member(node));
+            return peers.any(|peer| peer.since + limit <= now);
+        }
+        let mut syncs = self.netdb.initial_syncs();
+        syncs.any(|(network, since)| since + limit <= now && !self.is_complete(now, network))
+    }
+
+    pub(super) fn record_sync_state(&mut self, network: NetworkId, state: SyncState) {
+        if state == SyncState::Synced
+            && self.membership.alive().next().is_none()
+            && !self.is_only_member()
+        {
+            self.synced_alone.insert(network);
+        }
+    }
+
+    /// Returns whether this node was alone during its initial sync, and has not synced with the peers that have returned since.
+    fn awaits_returned_peer(&self, network: NetworkId) -> bool {
+        self.synced_alone.contains(&network) && !self.netdb.is_compared(network)
     }
 
     fn is_only_member(&self) -> bool {

@@ -22,7 +22,7 @@ mod stale;
 mod streamed_datagrams;
 mod udp_paths;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 pub use clock_offsets::ClockComparison;
 pub use io::{DatagramError, NodeConfig, NodeEvent, NodeStats, NodeStreamError, Transmit};
@@ -72,6 +72,8 @@ pub const MEMBERS_REQUEST: &[u8] = &[MEMBERS];
 /// The state machine of one cluster node: membership, network DB and watch history.
 pub struct Node {
     started: Instant,
+    /// The networks that count as synced only because all other members were down.
+    synced_alone: BTreeSet<NetworkId>,
     sealer: Sealer,
     opener: Opener,
     versions: PeerVersions,
@@ -121,6 +123,7 @@ impl Node {
         };
         Self {
             started: now.instant,
+            synced_alone: BTreeSet::new(),
             sealer: Sealer::new(cluster, node, boot, &keyring),
             opener: Opener::new(cluster, node, keyring).reading_up_to(versions.newest()),
             versions,
@@ -473,6 +476,7 @@ impl Node {
         self.process_path_events(now.instant);
         self.record_changes(now);
         while let Some((network, state)) = self.netdb.poll_synced() {
+            self.record_sync_state(network, state);
             self.emit(NodeEvent::Synced(network, state));
         }
         while let Some((id, applied)) = self.netdb.poll_barrier() {
@@ -567,6 +571,7 @@ impl Node {
 
     /// Detaches this node from a network.
     pub fn detach(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
+        self.synced_alone.remove(&network);
         let detached = self.netdb.detach(now, network);
         self.process_outputs(now);
         detached
@@ -590,6 +595,12 @@ impl Node {
         let id = self.netdb.applied(now, version, deadline);
         self.process_outputs(now);
         id
+    }
+
+    /// Ends a barrier whose result is no longer needed.
+    #[doc(hidden)]
+    pub fn cancel_barrier(&mut self, id: BarrierId) {
+        self.netdb.cancel_barrier(id);
     }
 
     /// Signs this node's logs again and requests the same from others; see [`NetDb::renew_trust`].

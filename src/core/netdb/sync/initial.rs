@@ -101,6 +101,13 @@ impl AntiEntropy {
         }
     }
 
+    /// Returns the networks that are in their initial sync, with its start.
+    pub(crate) fn initial_syncs(&self) -> impl Iterator<Item = (NetworkId, Instant)> {
+        self.initial
+            .iter()
+            .map(|(network, sync)| (*network, sync.since))
+    }
+
     /// Returns when [`Self::hedge`] has work.
     pub(super) fn hedge_at(&self) -> Option<Instant> {
         let joining = self.initial.values();
@@ -195,6 +202,7 @@ impl AntiEntropy {
         part: &BucketSet,
         synced: bool,
     ) {
+        self.compared.insert(network);
         let Some(joining) = self.initial.get_mut(&network) else {
             return self.set_state(network, SyncState::Synced);
         };

@@ -13,7 +13,7 @@ mod pages;
 mod server;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -60,6 +60,8 @@ pub(crate) struct AntiEntropy {
     /// State changes that have not been polled yet.
     changed: VecDeque<(NetworkId, SyncState)>,
     initial: BTreeMap<NetworkId, InitialSync>,
+    /// The networks that were synced with a peer at least once.
+    compared: BTreeSet<NetworkId>,
     client: SyncClient,
     differences: Differences,
     rounds: DigestRounds,
@@ -72,6 +74,7 @@ impl AntiEntropy {
             states: BTreeMap::new(),
             changed: VecDeque::new(),
             initial: BTreeMap::new(),
+            compared: BTreeSet::new(),
             client: SyncClient::default(),
             differences: Differences::default(),
             rounds: DigestRounds::default(),
@@ -89,6 +92,10 @@ impl AntiEntropy {
 
     pub(crate) fn is_synced(&self, network: NetworkId) -> bool {
         self.states.get(&network) == Some(&SyncState::Synced)
+    }
+
+    pub(crate) fn is_compared(&self, network: NetworkId) -> bool {
+        self.compared.contains(&network)
     }
 
     /// Returns the next network whose state has changed, and its new state.
@@ -112,6 +119,7 @@ impl AntiEntropy {
     /// Ends all syncs of a network from which this node has detached.
     pub(crate) fn forget_network(&mut self, network: NetworkId) {
         self.states.remove(&network);
+        self.compared.remove(&network);
         self.initial.remove(&network);
         self.client.forget_network(network);
         self.differences.forget(network);
