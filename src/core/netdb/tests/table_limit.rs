@@ -45,6 +45,6 @@ fn table(number: u32) -> TableName {
 fn put(net: &mut TestNetwork, node: u64, number: u32) -> Result<(), WriteError> {
     let db = net.dbs.get_mut(&node).unwrap();
     let address = (APP, &table(number), &key("k"));
-    db.put(net.now, address, &Value::new("v").unwrap(), PutMode::Create)
+    db.put(net.now, address, &Value::new("v")?, PutMode::Create)
         .map(drop)
 }
