@@ -21,7 +21,8 @@
 //! - Order: if several owners have written a key, the entry with the greatest ([`Hlc`], owner) among the shown logs
 //!   is visible. An entry keeps its timestamp when a new generation writes it again.
 //! - Visibility: an entry is visible iff its owner is alive, attached in that epoch, and in that generation
-//!   (`logs/owners.rs`). Change events are computed from the visible values before and after an update.
+//!   (`logs/owners.rs`). The log of an owner that was down is first brought up to date (`logs/returning.rs`).
+//!   Change events are computed from the visible values before and after an update.
 //! - Merge: a log advances only from one signed head to a later one (`logs/mod.rs`), so replicas converge. Log entries
 //!   that arrive before their predecessors or before the signature are buffered (`logs/pending.rs`).
 //! - No resurrection: a tombstone is removed when the floor passes it. A replica that is below the floor gets a
@@ -75,7 +76,8 @@ use self::{
     delivery::DeliveryLog,
     gossip::{Gossip, QueuedMessage},
     logs::{LogStore, PendingLogs, Replica, VisibleEntry},
-    sync::{AntiEntropy, Gaps, SyncContext},
+    message::ProgressQuery,
+    sync::{AntiEntropy, DELAYS_PER_RESPONSE, Gaps, SyncContext},
 };
 pub use self::{
     barrier::{BarrierId, BarrierResult},
@@ -363,14 +365,19 @@ impl NetDb {
         self.store.rejections.count(reason);
     }
 
-    /// Handles a live member: its entries are shown, unless it was down and has restarted.
+    /// Handles a live member: its entries are shown. If it was down, this node first fetches its later writes.
     pub fn handle_member_up(&mut self, node: NodeId, boot: Boot) {
         self.handle_members_up(&[(node, boot)]);
     }
 
     /// Handles several live members, like [`Self::handle_member_up`].
     pub fn handle_members_up(&mut self, returned: &[(NodeId, Boot)]) {
-        self.store.handle_members_up(returned);
+        self.handle_members_up_at(self.gossip.now(), returned);
+    }
+
+    pub(crate) fn handle_members_up_at(&mut self, now: Instant, returned: &[(NodeId, Boot)]) {
+        self.store.handle_members_up(now, returned);
+        self.query_returned_owners(now);
         // Only ring neighbours send it a digest: if all nodes did, n nodes starting together would cause n² digests.
         let networks = self.store.networks();
         let (sync, mut parts) = self.sync_parts();
@@ -386,6 +393,20 @@ impl NetDb {
                 sync.send_digest_to(&mut parts, node, false);
             }
         }
+    }
+
+    fn query_returned_owners(&mut self, now: Instant) {
+        let overload = DELAYS_PER_RESPONSE * self.gossip.delay();
+        while let Some(log) = self.store.poll_head_query(now, overload) {
+            let (seq, _) = self.store.position(&log);
+            let query = QueuedMessage::ProgressQuery(ProgressQuery { log, seq });
+            self.gossip.queues().send_control(log.owner, query);
+        }
+    }
+
+    /// Returns whether this node still hides entries of a member that has returned.
+    pub(crate) fn is_catching_up(&self, network: NetworkId) -> bool {
+        self.store.returning().has_log_in(network)
     }
 
     /// Handles a member that is down: its entries are hidden, and removed after the retention.
@@ -548,6 +569,7 @@ impl NetDb {
             self.gossip.poll_timeout(),
             self.gaps.poll_timeout(),
             self.store.owners().poll_timeout(),
+            self.store.returning().poll_timeout(),
             self.store.held_until(),
             self.sync.poll_timeout(),
             self.barriers.poll_timeout(),
@@ -570,6 +592,7 @@ impl NetDb {
         self.gossip.queues().handle_timeout(now.instant);
         self.gossip.repeat_checks(now.instant, &mut self.store);
         self.republish_future_entries(now);
+        self.query_returned_owners(now.instant);
         if self.store.held_until().is_some_and(|at| at <= now.instant) {
             self.release_own_entries(now.instant);
         }

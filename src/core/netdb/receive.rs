@@ -240,6 +240,8 @@ impl NetDb {
         if prefix < query.seq && !is_ours {
             self.record_gap(now, from, log, query.seq);
         }
+        // The report may end a barrier of the owner, so the entries must be visible.
+        self.store.handle_reported_head(from, &log, query.seq);
         self.gossip
             .report_progress(from, ProgressReport { log, prefix });
         Ok(())
@@ -258,6 +260,7 @@ impl NetDb {
             }
             self.store.record_progress(log.network, from, prefix);
         }
+        self.store.handle_reported_head(from, &log, prefix);
         self.gossip.handle_progress(now, from, report);
         self.barriers.record_progress(from, log, prefix);
         self.barriers.finish(self.store.owners(), now);

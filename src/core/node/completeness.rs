@@ -19,7 +19,10 @@ impl Node {
         let Some(is_synced) = self.netdb.is_synced(network) else {
             return false;
         };
-        if self.awaits_returned_peer(network) || self.awaits_returned_peer(NetworkId::CLUSTER) {
+        if self.netdb.is_catching_up(network)
+            || self.awaits_returned_peer(network)
+            || self.awaits_returned_peer(NetworkId::CLUSTER)
+        {
             return false;
         }
         if is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true) {

@@ -451,12 +451,14 @@ impl Node {
                     up.push((node, self.boot_of(node)));
                 }
                 MembershipEvent::Down(node) => {
-                    self.netdb.handle_members_up(&std::mem::take(&mut up));
+                    self.netdb
+                        .handle_members_up_at(now.instant, &std::mem::take(&mut up));
                     self.netdb.handle_member_down(now.instant, node);
                     (self.paths).handle_member_down(now.instant, &self.membership, node);
                 }
                 MembershipEvent::Left(node) => {
-                    self.netdb.handle_members_up(&std::mem::take(&mut up));
+                    self.netdb
+                        .handle_members_up_at(now.instant, &std::mem::take(&mut up));
                     self.netdb.handle_member_left(node, self.boot_of(node));
                     self.release_stale(now, node);
                     self.paths.remove(now.instant, &self.membership, node);
@@ -465,7 +467,7 @@ impl Node {
             }
             self.emit(NodeEvent::Member(event));
         }
-        self.netdb.handle_members_up(&up);
+        self.netdb.handle_members_up_at(now.instant, &up);
         while let Some(to) = self.membership.poll_stream_ping() {
             self.calls.push_back(StreamCall {
                 id: CallId::external(to, now.instant),

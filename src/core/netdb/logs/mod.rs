@@ -16,6 +16,7 @@ mod merkle;
 mod owners;
 mod pending;
 mod replica;
+mod returning;
 mod ring;
 mod seq_set;
 mod signing;
@@ -34,8 +35,8 @@ use std::{
 
 pub use self::view::LogView;
 use self::{
-    clock::WriteClock, replica::ApplyResult, signing::Verifier, tombstone_gc::AckTracker,
-    visibility::ReadyHeads,
+    clock::WriteClock, replica::ApplyResult, returning::ReturningLogs, signing::Verifier,
+    tombstone_gc::AckTracker, visibility::ReadyHeads,
 };
 pub(super) use self::{
     hash_tree::{BucketSet, Sums, WIDTH, differing},
@@ -130,6 +131,7 @@ pub(crate) struct LogStore {
     owners: Owners,
     replicas: BTreeMap<NetworkId, Replica>,
     ready_heads: BTreeMap<NodeId, ReadyHeads>,
+    returning: ReturningLogs,
     verifier: Verifier,
     acks: AckTracker,
     changes: ChangeQueue,
@@ -158,6 +160,7 @@ impl LogStore {
             owners: Owners::new(me, generation),
             replicas: BTreeMap::new(),
             ready_heads: BTreeMap::new(),
+            returning: ReturningLogs::default(),
             verifier: Verifier::new(signer),
             acks: AckTracker::default(),
             changes: ChangeQueue::new(me),
@@ -199,6 +202,10 @@ impl LogStore {
 
     pub(crate) fn owners(&self) -> &Owners {
         &self.owners
+    }
+
+    pub(crate) fn returning(&self) -> &ReturningLogs {
+        &self.returning
     }
 
     /// Returns the ring of a network.
@@ -338,6 +345,7 @@ impl LogStore {
         if let Some(mut replica) = self.replicas.remove(&network) {
             let logs: Vec<_> = replica.logs().map(|log| log.id).collect();
             for log in logs {
+                self.returning.remove(&log);
                 let gone = replica.drop_log(&log);
                 self.changes.report(network, gone, RemovalReason::Detached);
             }
@@ -476,6 +484,7 @@ impl LogStore {
             self.forward(Some(source.from), log, &next);
         }
         self.retire_former_if_ready(log.owner);
+        self.show_if_caught_up(&log);
         Ok(UpdateResult::Advanced)
     }
 

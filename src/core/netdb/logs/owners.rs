@@ -2,7 +2,8 @@
 //! visible.
 //!
 //! **Invariant:** a log is shown iff its owner is alive, its epoch is the owner's current attachment to the network,
-//! and its generation is the newest known one, or the one before while the newest is not ready.
+//! and its generation is the newest known one, or the one before while the newest is not ready. After the return of
+//! an owner, `returning.rs` delays that briefly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -216,6 +217,13 @@ impl Owners {
             .retain(|(_, generation), _| *generation >= oldest);
         self.end_retention(node);
         self.mark_expired(node);
+    }
+
+    /// Returns whether a node is down, and has only the logs of this boot.
+    pub(crate) fn is_down_with(&self, node: NodeId, boot: Boot) -> bool {
+        self.owners.get(&node).is_some_and(|owner| {
+            owner.life == Liveness::Down && owner.boot == boot && owner.former.is_none()
+        })
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {

@@ -1,8 +1,8 @@
 //! Shows, hides or drops the logs of members that come and go.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use super::{LogId, LogStore, RejectReason, RemovalReason};
+use super::{LogId, LogStore, RejectReason, RemovalReason, returning::ReturnStep};
 use crate::{
     model::{Boot, Generation, Instant, NetworkId, NodeId},
     wire::codec,
@@ -22,14 +22,63 @@ pub(crate) struct ReadyHeads {
 }
 
 impl LogStore {
-    /// Handles live members: their entries are shown, unless a member was down and has restarted.
-    pub(crate) fn handle_members_up(&mut self, returned: &[(NodeId, Boot)]) {
+    /// Handles live members: their entries are shown, unless a member was down. See [`super::returning`].
+    pub(crate) fn handle_members_up(&mut self, now: Instant, returned: &[(NodeId, Boot)]) {
         if returned.len() > REBUILD_RINGS_ABOVE {
             self.owners.forget_rings();
         }
         for &(node, boot) in returned {
+            if self.owners.is_down_with(node, boot) {
+                self.hide_until_caught_up(now, node);
+            }
             self.owners.up(node, boot);
             self.update_visibility(node, RemovalReason::Removed);
+        }
+    }
+
+    /// The cluster scope is shown at once: it has the keys and addresses that are needed to reach the owner.
+    fn hide_until_caught_up(&mut self, now: Instant, owner: NodeId) {
+        for replica in self.replicas.values() {
+            for log in replica.logs_of(owner).filter_map(|id| replica.log(&id)) {
+                let has_values = log.entries.len() > log.tombstones.len();
+                if has_values && log.id.network != NetworkId::CLUSTER {
+                    self.returning.insert(now, log.id);
+                }
+            }
+        }
+    }
+
+    /// Handles the progress that a node reports in a log. An owner reports 0 for a log that has ended.
+    pub(crate) fn handle_reported_head(&mut self, from: NodeId, log: &LogId, head: u64) {
+        if from == log.owner && head > 0 {
+            self.returning.record_head(log, head);
+            self.show_if_caught_up(log);
+        }
+    }
+
+    pub(super) fn show_if_caught_up(&mut self, log: &LogId) {
+        let head = self.returning.head(log);
+        if head.is_some_and(|head| self.position(log).0 >= head) {
+            self.returning.remove(log);
+            self.show_returned(log);
+        }
+    }
+
+    fn show_returned(&mut self, log: &LogId) {
+        if let Some(replica) = self.replicas.get_mut(&log.network) {
+            let differences = replica.show(log, self.owners.is_shown(log));
+            self.changes
+                .report(log.network, differences, RemovalReason::Removed);
+        }
+    }
+
+    /// Shows the logs of returned members that have waited too long. Returns the next one whose owner must be asked for its head.
+    pub(crate) fn poll_head_query(&mut self, now: Instant, overload: Duration) -> Option<LogId> {
+        loop {
+            match self.returning.poll_step(now, overload)? {
+                (log, ReturnStep::QueryHead) => return Some(log),
+                (log, ReturnStep::Show) => self.show_returned(&log),
+            }
         }
     }
 
@@ -62,9 +111,10 @@ impl LogStore {
             let mut differences = Vec::new();
             // Shows the new generation before hiding the old one, so that equal values cause no change event.
             for log in logs.iter().filter(|log| self.owners.is_shown(log)) {
-                differences.extend(replica.show(log, true));
+                differences.extend(replica.show(log, !self.returning.contains(log)));
             }
             for log in logs.iter().filter(|log| !self.owners.is_shown(log)) {
+                self.returning.remove(log);
                 if self.owners.is_expired(log) {
                     differences.extend(replica.drop_log(log));
                 } else {

@@ -22,6 +22,44 @@ fn entries_of_a_down_node_are_hidden_until_it_returns() {
 }
 
 #[test]
+fn entries_that_changed_in_a_partition_do_not_appear_with_their_old_values() {
+    let mut net = TestNetwork::new(2);
+    net.attach([1, 2], APP);
+    net.put(2, "deleted", "old");
+    net.put(2, "replaced", "old");
+    net.cut(2);
+    net.delete(2, "deleted").unwrap();
+    net.try_put(2, "replaced", "new", PutMode::Update).unwrap();
+    net.run(Duration::from_secs(1));
+    net.changes(1);
+
+    // The first queries are lost.
+    net.up(2, 1);
+    net.run(Duration::from_millis(100));
+    net.heal(2);
+    net.run(Duration::from_millis(500));
+
+    let changes = net.changes(1);
+    assert_eq!(changes.len(), 1, "{changes:?}");
+    assert_eq!(net.seen(1, "replaced").as_deref(), Some("new"));
+}
+
+#[test]
+fn entries_of_a_returned_node_that_does_not_answer_appear_after_a_delay() {
+    let mut net = TestNetwork::new(2);
+    net.attach([1, 2], APP);
+    net.put(2, "k", "v");
+    net.cut(2);
+
+    net.up(2, 1);
+    assert!(net.dbs[&1].is_catching_up(APP));
+    net.run(Duration::from_secs(3));
+
+    assert!(!net.dbs[&1].is_catching_up(APP));
+    assert_eq!(net.seen(1, "k").as_deref(), Some("v"));
+}
+
+#[test]
 fn entries_of_a_node_that_leaves_are_removed() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
@@ -65,7 +103,7 @@ fn leave_of_a_former_boot_keeps_entries_of_the_current_one() {
     let db = net.dbs.get_mut(&1).unwrap();
 
     db.handle_member_left(NodeId(2), Boot(1));
-    db.handle_member_up(NodeId(2), Boot(3));
+    net.up(2, 3);
 
     assert_eq!(net.seen(1, "k").as_deref(), Some("new"));
 }

@@ -336,7 +336,7 @@ fn relayed_writes_of_a_down_node_appear_when_it_returns() {
     net.deliver(sent);
     assert_eq!(net.seen(1, "k"), None);
     assert_eq!(net.seen(2, "k").as_deref(), Some("b"));
-    net.db(1).handle_member_up(NodeId(3), Boot(1));
+    net.up(3, 1);
 
     let changes = net.changes(1);
     assert_eq!(changes.len(), 1);
