@@ -140,7 +140,7 @@ impl Controller {
             put_until_done(|| handle.put_entry_deferred(NetworkId::CLUSTER, entry.clone())).await?;
         }
         self.parts.handle.ready().await?;
-        self.tables.mark_restored();
+        self.context.readiness().mark_restored();
         tracing::info!(entries, "restored entries from disk");
         Ok(())
     }

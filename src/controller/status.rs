@@ -8,7 +8,6 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedMutexGuard;
 use weft_core::{
     diagnosis::{
         Severity,
@@ -219,17 +218,14 @@ impl Controller {
     /// Leaves the cluster permanently: removes the endpoints, then the membership, then the data on disk. The daemon must exit
     /// afterwards; see [`Self::left`]. Returns whether a leader has confirmed the removal. With `force`, it is proposed only once.
     pub async fn leave(&self, force: bool) -> Result<bool, ControllerError> {
-        let this = self.clone();
-        self.context
-            .run_to_completion(async move { this.leave_now(force).await })
-            .await
+        self.leave_with_guard((), force).await
     }
 
     /// As [`Self::leave`], and keeps the guard of the attempt until its end, even if the caller stops waiting.
     #[doc(hidden)]
-    pub async fn finish_leave(
+    pub async fn leave_with_guard(
         &self,
-        attempt: OwnedMutexGuard<()>,
+        attempt: impl Send + 'static,
         force: bool,
     ) -> Result<bool, ControllerError> {
         let this = self.clone();

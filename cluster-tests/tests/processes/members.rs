@@ -207,6 +207,14 @@ async fn watch_has_the_name_in_each_event_and_labels_on_request() -> anyhow::Res
             }
         }
     }
+
+    cluster[0].stop().await?;
+    cluster[0].start()?;
+    cluster.until_members(1).await?;
+    let mut restarted = Following::of(&cluster[0], &args)?;
+    restarted
+        .until(|line| line.contains(r#""name":"n2""#))
+        .await?;
     cluster.end().await
 }
 

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cluster_tests::{
-    cluster::{Cluster, Node, Observation, Release, run},
+    cluster::{Cluster, Node, Observation, Release, run, until},
     manual::{blocks, section},
 };
+use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -111,6 +112,55 @@ async fn first_read_after_a_restart_has_the_entries_of_a_new_member() -> anyhow:
 }
 
 #[tokio::test]
+async fn first_lists_after_a_restart_have_the_endpoints_of_other_nodes() -> anyhow::Result<()> {
+    let mut cluster = with_network(2).await?;
+    succeed(&cluster[1], "endpoint create app web").await?;
+    succeed(&cluster[1], "endpoint join app web").await?;
+    cluster[0].stop().await?;
+
+    cluster[0].start()?;
+
+    let first = async |line| {
+        let answered = async || {
+            Ok(Observation::Satisfied(
+                request(&cluster[0], line, "").await?,
+            ))
+        };
+        until("the daemon accepts a connection", answered).await
+    };
+    let (listed, inspected, removed) = tokio::try_join!(
+        first("GET /v1/endpoints"),
+        first("GET /v1/networks/app/endpoints/web"),
+        first("DELETE /v1/networks/app"),
+    )?;
+    assert!(listed.1.contains("web"), "{listed:?}");
+    assert_eq!(inspected.0, 200, "{inspected:?}");
+    assert!(removed.1.contains("network_in_use"), "{removed:?}");
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn node_is_ready_only_after_it_has_published_its_entries() -> anyhow::Result<()> {
+    let mut cluster = with_network(2).await?;
+    succeed(&cluster[1], "table put app t k v").await?;
+    cluster[1].stop().await?;
+    // The node then waits for a leader before it publishes.
+    cluster[0].stop().await?;
+
+    cluster[1].start()?;
+
+    let client = cluster[1].client();
+    until("the node is ready", async || {
+        Ok(Observation::when(client.status().await?.ready, String::new))
+    })
+    .await?;
+    // The record with the version is the last one that a node publishes.
+    let members = client.members().await?;
+    assert!(members.iter().any(|member| member.version.is_some()));
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn node_without_a_peer_serves_its_entries_and_denies_no_network() -> anyhow::Result<()> {
     let mut cluster = with_network(3).await?;
     cluster
@@ -133,8 +183,23 @@ async fn node_without_a_peer_serves_its_entries_and_denies_no_network() -> anyho
     assert_eq!(first_read(&cluster[3], "k").await?.value, "v".into());
     let missing = cluster[3].run_line("table get app t other").await?;
     missing.refused(4, &["no entry"])?;
-    let unknown = cluster[3].run_line("table ls other").await?;
-    unknown.refused(6, &["has not synced the list of networks"])?;
+    let lines = [
+        "table ls other",
+        "network ls",
+        "network inspect app",
+        "endpoint ls",
+        "endpoint rm app web",
+        "service ls",
+    ];
+    for unknown in try_join_all(lines.map(|line| cluster[3].run_line(line))).await? {
+        assert_eq!(unknown.code, Some(6), "{unknown:?}");
+        assert!(
+            unknown
+                .stderr
+                .contains("has not synced the list of networks"),
+            "{unknown:?}"
+        );
+    }
     cluster.end().await
 }
 
@@ -324,7 +389,7 @@ async fn resume(node: &Node, from: Option<u64>) -> anyhow::Result<(u64, bool)> {
 }
 
 /// Sends a request, and returns the status and the body of the response.
-async fn request(node: &Node, line: &str, body: &str) -> anyhow::Result<(u16, String)> {
+pub(super) async fn request(node: &Node, line: &str, body: &str) -> anyhow::Result<(u16, String)> {
     let mut stream = UnixStream::connect(node.client().socket()).await?;
     let length = body.len();
     let headers = "host: weft\r\nconnection: close\r\ncontent-type: application/json";

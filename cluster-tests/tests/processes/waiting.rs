@@ -1,11 +1,12 @@
 //! Commands with `--wait`: until all members have received a removal, and until a returned node has all entries.
 
+use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, inside};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use weft::api::http::types::SyncState;
+use weft::api::http::types::{SyncState, WatchEvent, WatchQuery};
 
-use crate::{WEFT, released::until_entries};
+use crate::{WEFT, released::until_entries, tables::request};
 
 #[tokio::test]
 #[ignore = "slow; .ci/run runs it"]
@@ -167,8 +168,10 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
             Ok(Observation::when(degraded, || format!("{shown:?}")))
         })
         .await?;
-    let (read, watched) = tokio::try_join!(
+    let (read, removed, document, watched) = tokio::try_join!(
         cluster[2].run_line("table get app t k"),
+        cluster[2].run_line("network rm app"),
+        request(&cluster[2], "GET /v1/discovery/traefik", ""),
         cluster[2].run_line("table watch app")
     )?;
     let waited = cluster[2].run(&["network", "inspect", "app"]).await?;
@@ -180,6 +183,8 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
 
     assert!(waited.done()?.contains("degraded"), "{waited:?}");
     assert_eq!(status["sync"]["degraded"], 1);
+    assert_eq!(document.0, 503, "{document:?}");
+    removed.refused(6, &["has not synced network app"])?;
     watched.refused(6, &["has not synced network app"])?;
     read.refused(6, &["has not synced network app"])?;
     assert!(
@@ -227,6 +232,39 @@ async fn node_that_started_alone_denies_no_entry_of_a_returned_peer() -> anyhow:
     inside(&host, &["nft", "delete table inet no_streams"])?;
     until_entries(&cluster, "app", "t", &[&format!("k={large}")]).await?;
     cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn entry_that_was_deleted_in_a_partition_does_not_appear_after_it() -> anyhow::Result<()> {
+    let underlay = Underlay::create(2)?;
+    let cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 2).await?;
+    cluster.create_network(0, "app").await?;
+    for line in ["table put app t deleted 1", "table put app t kept 1 --wait"] {
+        cluster[1].run_line(line).await?.done()?;
+    }
+    cluster.underlay()?.plug(1, false)?;
+    cluster.until_members(1).await?;
+    cluster[1]
+        .run_line("table rm app t deleted")
+        .await?
+        .done()?;
+    let query = WatchQuery {
+        network: "app".to_owned(),
+        ..WatchQuery::default()
+    };
+    let mut watch = cluster[0].client().watch(&query).await?;
+    watch.next().await.context("the watch has ended")??;
+
+    cluster.underlay()?.plug(1, true)?;
+
+    until_entries(&cluster, "app", "t", &["kept=1"]).await?;
+    loop {
+        if let WatchEvent::Change(first) = watch.next().await.context("the watch has ended")?? {
+            assert_eq!(first.key, "kept".into());
+            return cluster.end().await;
+        }
+    }
 }
 
 /// nftables rules that reset all incoming and outgoing TCP connections of a host.

@@ -149,7 +149,7 @@ impl Client {
     pub async fn status_after_start(&self) -> Result<Status, ClientError> {
         match self.status().await {
             Err(ClientError::Refused(failure)) if failure.code == Code::NotReady => {
-                self.networks().await?;
+                self.membership().await?;
                 self.status().await
             }
             status => status,

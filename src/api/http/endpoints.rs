@@ -48,6 +48,7 @@ async fn network_endpoints(
 }
 
 async fn list_endpoints(api: &Api, network: Option<&str>) -> JsonResult<Vec<Endpoint>> {
+    api.controller.context.await_first_entries(network).await?;
     let listed = api.controller.endpoints.list(network).await?;
     let names = api.names().await?;
     let shown = listed.into_iter().map(|view| views::endpoint(view, &names));
@@ -201,6 +202,10 @@ async fn endpoint_inspect(
     State(api): State<Api>,
     PathParams((network, endpoint)): PathParams<(String, String)>,
 ) -> JsonResult<EndpointDetail> {
+    api.controller
+        .context
+        .await_first_entries(Some(&network))
+        .await?;
     let detail = api
         .controller
         .endpoints

@@ -35,6 +35,10 @@ async fn list(
     State(api): State<Api>,
     QueryString(query): QueryString<PolicyQuery>,
 ) -> JsonResult<Vec<PolicyListing>> {
+    api.controller
+        .context
+        .await_first_entries(query.network.as_deref())
+        .await?;
     let listed = api.controller.policies.list(query.network.as_deref());
     Ok(Json(listed.await?))
 }

@@ -166,6 +166,7 @@ impl Api {
 }
 
 async fn networks(State(api): State<Api>) -> JsonResult<Vec<ListedNetwork>> {
+    api.controller.context.require_network_list().await?;
     Ok(Json(api.controller.networks.states().await?))
 }
 
@@ -366,7 +367,7 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResu
     }
     let is_removed = api
         .controller
-        .finish_leave(attempt, requested.force)
+        .leave_with_guard(attempt, requested.force)
         .await?;
     Ok(Json(Left {
         cluster: status.cluster,

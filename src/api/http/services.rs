@@ -50,6 +50,7 @@ pub(super) fn discovery_routes() -> Routes {
 }
 
 async fn list_all(State(api): State<Api>) -> JsonResult<Vec<Service>> {
+    api.controller.context.await_first_entries(None).await?;
     Ok(Json(api.controller.services.list(None).await?))
 }
 
@@ -57,6 +58,10 @@ async fn list(
     State(api): State<Api>,
     PathParams(network): PathParams<String>,
 ) -> JsonResult<Vec<Service>> {
+    api.controller
+        .context
+        .await_first_entries(Some(&network))
+        .await?;
     Ok(Json(api.controller.services.list(Some(&network)).await?))
 }
 
@@ -74,6 +79,10 @@ async fn inspect(
     State(api): State<Api>,
     PathParams((network, service)): PathParams<(String, String)>,
 ) -> JsonResult<Service> {
+    api.controller
+        .context
+        .await_first_entries(Some(&network))
+        .await?;
     Ok(Json(
         api.controller.services.inspect(&network, &service).await?,
     ))

@@ -59,7 +59,7 @@ pub(super) fn status(
         node: view.node,
         name: view.name,
         address: ours.member.addr,
-        ready: ours.name.is_some(),
+        ready: ours.version.is_some(),
         uptime_ms: u64::try_from(uptime).unwrap_or(u64::MAX),
         leader,
         raft: RaftSummary {

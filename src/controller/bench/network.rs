@@ -83,7 +83,7 @@ impl Benchmarks {
 
     /// Returns the network of a run of this node. Returns an error if another network has the name.
     async fn own_network(&self) -> Result<Option<NetworkRecord>, BenchError> {
-        let Ok(network) = self.context.network(BENCH_NETWORK).await else {
+        let Ok(network) = self.context.known_network(BENCH_NETWORK).await else {
             return Ok(None);
         };
         match coordinator_of(&network) {
@@ -97,7 +97,7 @@ impl Benchmarks {
 
     /// Returns an error if a live node other than this one coordinates a run in such a network.
     pub(super) async fn check_no_network(&self) -> Result<(), BenchError> {
-        let network = self.context.network(BENCH_NETWORK).await.ok();
+        let network = self.context.known_network(BENCH_NETWORK).await.ok();
         let other = network
             .as_ref()
             .and_then(coordinator_of)

@@ -53,8 +53,20 @@ impl Context {
         Ok(rows.into_iter().map(|row| row.record).collect())
     }
 
-    /// Finds a network by name, or else by id.
-    pub async fn network(&self, wanted: &str) -> Result<NetworkRecord, ControllerError> {
+    /// Returns the network with a name or an id, or else all.
+    pub(crate) async fn one_network_or_all(
+        &self,
+        wanted: Option<&str>,
+    ) -> Result<Vec<NetworkRecord>, ControllerError> {
+        match wanted {
+            Some(wanted) => Ok(vec![self.network(wanted).await?]),
+            None => self.network_list().await,
+        }
+    }
+
+    /// As [`Self::network`], but does not wait for the list of networks.
+    #[doc(hidden)]
+    pub async fn known_network(&self, wanted: &str) -> Result<NetworkRecord, ControllerError> {
         let cached = self.network_ids.borrow().get(wanted).copied();
         if let Some(id) = cached
             && let Ok(record) = self.network_by_id(id).await
@@ -128,7 +140,7 @@ impl Context {
 }
 
 /// Selects a network by name, or else by id.
-pub(crate) fn select_network<'a>(
+pub(super) fn select_network<'a>(
     records: &'a [NetworkRecord],
     wanted: &str,
 ) -> Option<&'a NetworkRecord> {

@@ -8,6 +8,7 @@ pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod pending_removals;
+mod readiness;
 pub(super) mod setup_state;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
@@ -32,7 +33,7 @@ use weft_transport::{
 
 use self::{
     disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore,
-    setup_state::SetupState,
+    readiness::TableReadiness, setup_state::SetupState,
 };
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
 
@@ -57,6 +58,7 @@ pub struct Context {
     network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
     faults: FaultRegistry,
     disconnected: Arc<Disconnections>,
+    readiness: Arc<TableReadiness>,
     /// The running operations.
     tasks: TaskTracker,
 }
@@ -77,6 +79,7 @@ impl Context {
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
+            readiness: faults.register(TableReadiness::new(parts.handle.clone())),
             faults,
             tasks: TaskTracker::new(),
         }
@@ -128,6 +131,10 @@ impl Context {
     /// Returns the registry with which features register their faults.
     pub(super) fn faults(&self) -> &FaultRegistry {
         &self.faults
+    }
+
+    pub(super) fn readiness(&self) -> &TableReadiness {
+        &self.readiness
     }
 
     /// Follows the setup state of each network on this node.

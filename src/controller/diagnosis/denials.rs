@@ -24,7 +24,7 @@ pub struct DenialReport {
 impl Controller {
     /// Lists the denied flows of one network, or of all.
     pub async fn denials(&self, network: Option<&str>) -> Result<DenialReport, ControllerError> {
-        let mut records = self.policies.networks(network).await?;
+        let mut records = self.context.one_network_or_all(network).await?;
         records.retain(|record| NetworkPolicy::of(record).is_active());
         if records.is_empty() {
             return Ok(DenialReport::default());

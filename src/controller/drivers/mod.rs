@@ -5,7 +5,7 @@ mod tunnel_guard;
 mod underlays;
 pub(super) mod warnings;
 
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, vec};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 use tokio::sync::watch;
 use weft_core::model::{Name, NetworkRecord};
@@ -155,10 +155,7 @@ impl DriverReports {
         &self,
         network: Option<&str>,
     ) -> Result<Vec<(NetworkRecord, DataplaneView)>, ControllerError> {
-        let networks = match network {
-            Some(network) => vec![self.context.network(network).await?],
-            None => self.context.network_list().await?,
-        };
+        let networks = self.context.one_network_or_all(network).await?;
         let mut views = Vec::new();
         for record in networks {
             let Some(driver) = self.registry.driver(&record.driver) else {

@@ -14,7 +14,7 @@ mod repair;
 pub(super) mod sandboxes;
 mod taps;
 
-use std::{net::IpAddr, path::Path, sync::Arc, time::Duration, vec};
+use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 use weft_core::{
     allocator::LeaseClient,
@@ -198,10 +198,7 @@ impl Endpoints {
 
     /// Lists the endpoints of one network or of all: joined endpoints of all nodes, and all endpoints of this node.
     pub async fn list(&self, network: Option<&str>) -> Result<Vec<EndpointView>, ControllerError> {
-        let networks = match network {
-            Some(network) => vec![self.context.network(network).await?],
-            None => self.context.network_list().await?,
-        };
+        let networks = self.context.one_network_or_all(network).await?;
         let mut endpoints = Vec::new();
         for network in networks {
             endpoints.extend(self.context.endpoints_of(network.id).await?);

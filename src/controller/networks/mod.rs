@@ -371,6 +371,8 @@ impl Networks {
     /// Removes a network with its services through the leader, and waits briefly until this node has removed it. Only hosts may have
     /// endpoints in it.
     pub async fn remove(&self, network: &str) -> Result<(), ControllerError> {
+        // Otherwise the endpoints of other nodes could be missed.
+        self.context.require_entries(Some(network)).await?;
         let record = self.context.network(network).await?;
         let this = self.clone();
         let removed = async move { this.remove_now(record).await };

@@ -77,7 +77,7 @@ impl Policies {
         let nodes = self.context.admitted_names().await?;
         let services = self.handle.rows(SERVICES).await?;
         let mut listings = Vec::new();
-        for record in self.networks(network).await? {
+        for record in self.context.one_network_or_all(network).await? {
             let own = services.iter().filter(|row| row.key.0 == record.id);
             let own: Vec<_> = own.map(|row| row.record.clone()).collect();
             let snapshot = self.read(&record).await?;
@@ -207,17 +207,6 @@ impl Policies {
         // The flows are deleted in the kernel before they are recorded.
         let recorded = async move { Some(enforcer.denials().await) };
         self.context.run_in_task(Box::pin(recorded)).await
-    }
-
-    /// Returns one network, or all.
-    pub(crate) async fn networks(
-        &self,
-        wanted: Option<&str>,
-    ) -> Result<Vec<NetworkRecord>, ControllerError> {
-        match wanted {
-            Some(wanted) => Ok(vec![self.context.network(wanted).await?]),
-            None => self.context.network_list().await,
-        }
     }
 
     async fn read(&self, record: &NetworkRecord) -> Result<PolicySnapshot, ControllerError> {

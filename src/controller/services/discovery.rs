@@ -19,10 +19,9 @@ impl Services {
         &self,
         network: Option<&str>,
     ) -> Result<Vec<LabelledEndpoint>, ControllerError> {
-        let networks = match network {
-            Some(network) => vec![self.context.network(network).await?],
-            None => self.context.network_list().await?,
-        };
+        // After an error, Prometheus and Traefik keep the previous document. An incomplete one would replace it.
+        self.context.require_entries(network).await?;
+        let networks = self.context.one_network_or_all(network).await?;
         let (handle, nodes) = (&self.kernel.handle, self.context.admitted_names().await?);
         let unready = handle.rows(READINESS).await?.into_iter();
         let mut unready: BTreeSet<_> = unready.map(|row| row.key).collect();

@@ -208,10 +208,7 @@ impl Services {
 
     /// Lists the services of one network, or of all.
     pub async fn list(&self, network: Option<&str>) -> Result<Vec<Service>, ControllerError> {
-        let networks = match network {
-            Some(network) => vec![self.context.network(network).await?],
-            None => self.context.network_list().await?,
-        };
+        let networks = self.context.one_network_or_all(network).await?;
         let nodes = self.context.admitted_names().await?;
         let mut services = Vec::new();
         for row in self.handle.rows(SERVICES).await? {

@@ -127,7 +127,7 @@ pub(super) async fn network_by_options(
     let Some(name) = options.get(NETWORK_OPTION) else {
         return Ok(None);
     };
-    match controller.context.network(name).await {
+    match controller.context.known_network(name).await {
         Err(ControllerError::NoSuchNetwork(_)) => Ok(None),
         found => Ok(Some(found?)),
     }

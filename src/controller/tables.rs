@@ -1,7 +1,5 @@
 //! Tables: reading, and entries that users write. User entries exist as long as this node is a member.
 
-mod readiness;
-
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
@@ -13,7 +11,6 @@ use weft_core::{
 };
 use weft_transport::{Handle, Watcher};
 
-use self::readiness::TableReadiness;
 use super::{
     Applied, Context, ControllerError, Dependencies, TableSummary,
     context::{
@@ -35,7 +32,6 @@ pub struct NetworkTables {
     store: LocalStore,
     locks: Arc<NetworkLocks>,
     removals: Arc<PendingRemovals>,
-    readiness: Arc<TableReadiness>,
     /// The tables of interest of each network's driver. Users cannot write them.
     driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
     /// The name and the id of a network without a record, which users can read.
@@ -55,17 +51,9 @@ impl NetworkTables {
             store: LocalStore::new(&parts.store),
             locks: locks.clone(),
             removals: removals.clone(),
-            readiness: context
-                .faults()
-                .register(TableReadiness::new(parts, context)),
             driver_tables: watch::Sender::default(),
             unlisted: watch::Sender::default(),
         }
-    }
-
-    /// Called when the stored entries are in the database again.
-    pub(super) fn mark_restored(&self) {
-        self.readiness.mark_restored();
     }
 
     /// Reserves the tables of interest of a network's driver.
@@ -126,12 +114,13 @@ impl NetworkTables {
         entry: TableEntry,
         mode: PutMode,
     ) -> Result<(), ControllerError> {
-        let record = self.readiness.find_network(network).await?;
+        let record = self.context.network_or_stored(network).await?;
         // The network's driver must be ready: only then are its reserved tables known.
         let record = self.context.ready(record).await?;
+        let readiness = self.context.readiness();
         match mode {
-            PutMode::Upsert => self.readiness.wait_during_start(record.id).await?,
-            PutMode::Create | PutMode::Update => self.readiness.require(record.id, network).await?,
+            PutMode::Upsert => readiness.wait_during_start(record.id).await?,
+            PutMode::Create | PutMode::Update => readiness.require(record.id, network).await?,
         }
         let this = self.clone();
         self.context
@@ -146,7 +135,7 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<(), ControllerError> {
-        let id = self.readiness.find_network(network).await?.id;
+        let id = self.context.network_or_stored(network).await?.id;
         let this = self.clone();
         let place = (id, table.clone(), key.clone());
         let removed = async move { this.remove_stored(place).await };
@@ -173,8 +162,11 @@ impl NetworkTables {
         limit: Duration,
         min_nodes: usize,
     ) -> Result<(Applied, usize), ControllerError> {
-        let id = self.readiness.find_network(network).await?.id;
-        self.readiness.require_restored(id, network).await?;
+        let id = self.context.network_or_stored(network).await?.id;
+        self.context
+            .readiness()
+            .require_restored(id, network)
+            .await?;
         self.context.counted_barrier(id, limit, min_nodes).await
     }
 
@@ -203,14 +195,14 @@ impl NetworkTables {
     /// Finds a network, and waits until this node has its entries.
     async fn readable_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
         let network = self.find_network(wanted).await?;
-        self.readiness.require(network, wanted).await?;
+        self.context.readiness().require(network, wanted).await?;
         Ok(network)
     }
 
     async fn find_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
         let listed = self
-            .readiness
-            .find_network(wanted)
+            .context
+            .network_or_stored(wanted)
             .await
             .map(|network| network.id);
         let unlisted = self.unlisted.borrow().filter(|(name, _)| *name == wanted);
