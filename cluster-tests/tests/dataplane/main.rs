@@ -1,5 +1,6 @@
 //! Traffic between endpoints: daemons on separate hosts (network namespaces), endpoints in sandboxes, real packets.
 
+mod abandoned;
 mod away;
 mod backends;
 mod blocked;
