@@ -23,11 +23,11 @@ use weft_transport::Backoff;
 
 use super::{
     admission::ProcessSlots,
-    protocol::{ProcessReport, SandboxedPlace, ServerState},
+    protocol::{ContainerDescription, ProcessReport, SandboxedPlace, ServerState},
     sandbox_names::{Descriptions, SandboxNames},
     server::{SandboxServer, ServerTasks},
 };
-use crate::{NameTable, Rotation, SearchedNetwork, follower::NameChange, lock};
+use crate::{NameTable, Rotation, follower::NameChange, lock};
 
 /// Interval between checks of a path that may change without a notification, such as `/proc/PID/ns/net`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,9 +123,9 @@ impl ServedEndpoints {
         of_engine.filter_map(|place| OpenSandbox::at(&place.path).ok()?)
     }
 
-    pub(super) fn describe(&self, endpoint: EndpointId, networks: Vec<SearchedNetwork>) {
+    pub(super) fn describe(&self, endpoint: EndpointId, description: ContainerDescription) {
         let descriptions = &self.shared.descriptions;
-        descriptions.send_modify(|all| drop(all.insert(endpoint, networks)));
+        descriptions.send_modify(|all| drop(all.insert(endpoint, description)));
     }
 
     pub(super) fn leave(&mut self, endpoint: EndpointId) {

@@ -144,7 +144,9 @@ fn handle_request(
         ProcessRequest::Configure(_) | ProcessRequest::Start => {}
         ProcessRequest::Names(change) => endpoints.change_names(change),
         ProcessRequest::Enter(place) => endpoints.enter(place),
-        ProcessRequest::Describe(endpoint, networks) => endpoints.describe(endpoint, networks),
+        ProcessRequest::Describe(endpoint, description) => {
+            endpoints.describe(endpoint, description);
+        }
         ProcessRequest::Leave(endpoint) => endpoints.leave(endpoint),
         ProcessRequest::Ping => {
             if let Ok(report) = reports.try_reserve() {

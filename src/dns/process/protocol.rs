@@ -23,12 +23,19 @@ pub(crate) enum ProcessRequest {
     Configure(ProcessConfig),
     Names(NameChange),
     Enter(SandboxedPlace),
-    /// The networks of an endpoint's Docker container.
-    Describe(EndpointId, Vec<SearchedNetwork>),
+    Describe(EndpointId, ContainerDescription),
     Leave(EndpointId),
     /// The names and the endpoints are complete: the process replaces the previous one.
     Start,
     Ping,
+}
+
+/// The networks of an endpoint's Docker container.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ContainerDescription {
+    pub(crate) networks: Vec<SearchedNetwork>,
+    /// `false` while the aliases of another container in its bridges are unknown.
+    pub(crate) is_complete: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

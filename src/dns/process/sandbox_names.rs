@@ -22,7 +22,7 @@ use weft_dataplane::{DnsServers, OpenSandbox, SandboxId, connect_tcp, connect_ud
 
 use super::{
     admission::{ProcessSlots, SandboxSlots},
-    protocol::SandboxedPlace,
+    protocol::{ContainerDescription, SandboxedPlace},
 };
 use crate::{
     DnsClient, NameSource, NameTable, QueryContext, Rotation, SearchedNetwork, Transport,
@@ -46,7 +46,7 @@ const PODMAN_ANSWER_MAX: Duration = Duration::from_millis(500);
 const SERVERS_MAX: usize = 16;
 
 /// The networks of each endpoint's Docker container.
-pub(super) type Descriptions = BTreeMap<EndpointId, Vec<SearchedNetwork>>;
+pub(super) type Descriptions = BTreeMap<EndpointId, ContainerDescription>;
 
 /// What the queries of a sandbox need.
 pub(super) struct SandboxNames {
@@ -128,7 +128,7 @@ impl SandboxNames {
                     .get_or_init(|| Box::pin(self.until_described()))
                     .await;
                 let descriptions = self.descriptions.borrow();
-                let networks = self.description(&descriptions).unwrap_or_default();
+                let networks = self.networks(&descriptions);
                 self.answer_by(SearchRules::Docker(networks), query, transport)
             }
             DnsServers::Any => {
@@ -159,7 +159,7 @@ impl SandboxNames {
             return answer;
         }
         let descriptions = self.descriptions.borrow();
-        let networks = self.description(&descriptions).unwrap_or_default();
+        let networks = self.networks(&descriptions);
         // The container of a bridge may have ended while the daemon is away.
         let is_weft = |network: &&SearchedNetwork| matches!(network.source, NameSource::Weft(_));
         let of_weft: Vec<SearchedNetwork> = networks.iter().filter(is_weft).cloned().collect();
@@ -263,17 +263,22 @@ impl SandboxNames {
     }
 
     /// All endpoints of a container have the same description.
-    fn description<'a>(&self, all: &'a Descriptions) -> Option<&'a [SearchedNetwork]> {
+    fn description<'a>(&self, all: &'a Descriptions) -> Option<&'a ContainerDescription> {
         let endpoints = lock(&self.endpoints);
-        endpoints
-            .keys()
-            .find_map(|endpoint| all.get(endpoint))
-            .map(Vec::as_slice)
+        endpoints.keys().find_map(|endpoint| all.get(endpoint))
+    }
+
+    fn networks<'a>(&self, all: &'a Descriptions) -> &'a [SearchedNetwork] {
+        self.description(all)
+            .map_or(&[], |description| &description.networks)
     }
 
     async fn until_described(&self) {
         let mut descriptions = self.descriptions.clone();
-        let described = descriptions.wait_for(|all| self.description(all).is_some());
+        let described = descriptions.wait_for(|all| {
+            self.description(all)
+                .is_some_and(|description| description.is_complete)
+        });
         // Without a description, the networks have the engine's default order.
         let _ = timeout(DESCRIBED_WITHIN, described).await;
     }
@@ -323,4 +328,44 @@ async fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
     socket
         .async_io(Interest::READABLE | Interest::ERROR, read)
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use weft_core::model::NetworkId;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn first_query_waits_for_the_aliases_in_bridges() {
+        let (sender, descriptions) = watch::channel(Descriptions::new());
+        let names = Arc::new(SandboxNames::new(
+            SandboxId(1),
+            watch::Sender::default().subscribe(),
+            descriptions,
+            Arc::default(),
+            Duration::ZERO,
+            &ProcessSlots::new(),
+        ));
+        let _membership = names.add(&Arc::new(SandboxedPlace {
+            endpoint: EndpointId(1),
+            network: NetworkId(1),
+            path: "/none".into(),
+            servers: DnsServers::Engine,
+        }));
+
+        for is_complete in [false, true] {
+            let description = ContainerDescription {
+                networks: Vec::new(),
+                is_complete,
+            };
+            sender.send_replace([(EndpointId(1), description)].into());
+
+            assert_eq!(
+                names.until_described().now_or_never().is_some(),
+                is_complete
+            );
+        }
+    }
 }

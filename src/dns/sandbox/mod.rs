@@ -27,7 +27,7 @@ use weft_dataplane::{DnsServers, OpenSandbox};
 
 use super::{
     DnsClients, SearchedNetwork, lock,
-    process::protocol::{ProcessConfig, SandboxedPlace, ServerState},
+    process::protocol::{ContainerDescription, ProcessConfig, SandboxedPlace, ServerState},
 };
 
 /// Maximum time that a join waits for its server.
@@ -72,7 +72,7 @@ struct SandboxedEndpoints {
 struct SandboxedEndpoint {
     place: SandboxedPlace,
     /// `None` until the Docker engine has shown its container.
-    networks: Option<Vec<SearchedNetwork>>,
+    description: Option<ContainerDescription>,
     state: watch::Sender<ServerState>,
 }
 
@@ -101,19 +101,23 @@ impl SandboxDns {
     }
 
     /// Sets the networks of an endpoint's Docker container, in the order in which they are searched. A description that may lack
-    /// names does not replace another one.
+    /// names does not replace another one, and does not end the wait of the first query.
     pub fn describe(&self, endpoint: EndpointId, networks: &[SearchedNetwork], is_complete: bool) {
+        let description = ContainerDescription {
+            networks: networks.to_vec(),
+            is_complete,
+        };
         let mut endpoints = lock(&self.0.endpoints);
         if self.is_enabled()
             && let Some(known) = endpoints.all.get_mut(&endpoint)
             && known
-                .networks
-                .as_deref()
-                .is_none_or(|before| is_complete && before != networks)
+                .description
+                .as_ref()
+                .is_none_or(|before| is_complete && *before != description)
             && let Some(files) = self.files()
         {
             files.write(endpoint, networks);
-            known.networks = Some(networks.to_vec());
+            known.description = Some(description);
             endpoints.described.insert(endpoint);
             self.0.changed.notify_one();
         }
@@ -123,7 +127,7 @@ impl SandboxDns {
     pub fn leave(&self, endpoint: EndpointId) {
         let mut endpoints = lock(&self.0.endpoints);
         if let Some(left) = endpoints.all.remove(&endpoint) {
-            if let Some(files) = self.files().filter(|_| left.networks.is_some()) {
+            if let Some(files) = self.files().filter(|_| left.description.is_some()) {
                 files.remove(endpoint);
             }
             self.mark_changed(&mut endpoints, endpoint);
@@ -159,7 +163,7 @@ impl SandboxDns {
                 id,
                 SandboxedEndpoint {
                     place,
-                    networks: None,
+                    description: None,
                     state,
                 },
             );

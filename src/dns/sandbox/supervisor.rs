@@ -168,7 +168,7 @@ impl SandboxDns {
         let descriptions = described.into_iter().filter_map(|id| {
             Some(ProcessRequest::Describe(
                 id,
-                endpoints.all.get(&id)?.networks.clone()?,
+                endpoints.all.get(&id)?.description.clone()?,
             ))
         });
         requests.chain(descriptions).collect()
