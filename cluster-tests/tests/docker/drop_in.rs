@@ -288,6 +288,9 @@ async fn ipv6_uplink_follows_its_container(host: &EngineHost) -> anyhow::Result<
         "an IPv4 network has IPv6"
     );
 
+    // The next bridge has another MAC address. Unlike a learnt entry, this one does not expire within the test.
+    let stale = "ip neighbour replace fd77:6566:7436::1 lladdr 02:00:00:00:00:01 dev uplink6";
+    inside(&namespace(host, "six").await?, &["sh", "-ec", stale])?;
     // The engine knows no container in this bridge, so `docker network prune` removes it.
     docker(host, "network rm weft-ipv6").await?;
     until_reached(host, "six", outside, true).await?;

@@ -75,14 +75,16 @@ impl Ipv6Uplink {
         }
         let port = existing(&host, &self.port).await?;
         let change = || LinkUnspec::new_with_index(port.index);
+        let index = existing(&inside, INTERFACE).await?.index;
         if port.bridge != bridge.index || !port.is_isolated {
+            // Removes the MAC address of the former bridge from the neighbour table. A brief loss of the carrier may not.
+            link::set(&inside, LinkUnspec::new_with_index(index).down().build()).await?;
             link::set(&host, change().down().controller(bridge.index).build()).await?;
             link::isolate(&host, port.index).await?;
         }
         link::set(&host, change().up().build()).await?;
         let enabled = sandbox::enable_ipv6(sandbox.file.try_clone()?, INTERFACE.to_owned());
         enabled.await.map_err(io::Error::other)?;
-        let index = existing(&inside, INTERFACE).await?.index;
         link::set(&inside, LinkUnspec::new_with_index(index).up().build()).await?;
         address::add(&inside, index, self.address).await?;
         let gateway = IpAddr::from(self.gateway);
