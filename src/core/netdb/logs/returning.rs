@@ -11,8 +11,10 @@ use std::{
 use super::LogId;
 use crate::model::{Instant, NetworkId};
 
-/// After this time a log is shown as it is: a live member may be reachable only through other nodes.
-const HIDDEN_MAX: Duration = Duration::from_secs(2);
+/// Without a reported head, a log is shown after this time: a live member may be reachable only through other nodes.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// After this time a log is shown although it is outdated, so that reads and containers also work while streams fail.
+const HIDDEN_MAX: Duration = Duration::from_secs(6);
 /// Delay before the first repetition of a query. It doubles with each one.
 const REPEAT_AFTER: Duration = Duration::from_millis(50);
 
@@ -88,7 +90,8 @@ impl ReturningLogs {
         while self.poll_timeout()? <= now {
             let (_, log) = self.timers.pop_first()?;
             let returning = self.logs.get_mut(&log)?;
-            let deadline = returning.since + HIDDEN_MAX;
+            let limit = returning.head.map_or(ANSWER_WITHIN, |_| HIDDEN_MAX);
+            let deadline = returning.since + limit;
             if now >= deadline {
                 self.logs.remove(&log);
                 return Some((log, ReturnStep::Show));
