@@ -172,12 +172,17 @@ impl Attachments {
         &self,
         is_wanted: impl Fn(&Endpoint) -> bool,
     ) -> Result<Option<Endpoint>, ClientError> {
-        let all = match self.client.endpoints(Some(&self.network)).await {
-            Err(error) if is_gone(&error) => return Ok(None),
-            all => all?,
+        Ok(self.own_endpoints().await?.into_iter().find(is_wanted))
+    }
+
+    /// Inspects the network, because the list of endpoints fails on a node that cannot sync.
+    async fn own_endpoints(&self) -> Result<Vec<Endpoint>, ClientError> {
+        let mut endpoints = match self.client.network(&self.network).await {
+            Err(error) if is_gone(&error) => Vec::new(),
+            network => network?.endpoints,
         };
-        let mut ours = all.into_iter().filter(|of| of.node == self.node);
-        Ok(ours.find(is_wanted))
+        endpoints.retain(|endpoint| endpoint.node == self.node);
+        Ok(endpoints)
     }
 
     /// Removes an endpoint of this node, by its name or id. Returns `false` if it does not exist.
@@ -191,13 +196,8 @@ impl Attachments {
     /// Removes the attachments of the runtime's network that are not in `valid`.
     pub(super) async fn keep_only(&self, valid: &[ContainerInterface]) -> Result<(), ClientError> {
         let valid: Vec<EndpointId> = valid.iter().map(|valid| self.id(valid)).collect();
-        let all = match self.client.endpoints(Some(&self.network)).await {
-            Err(error) if is_gone(&error) => return Ok(()),
-            all => all?,
-        };
-        let is_ours = |of: &&Endpoint| of.node == self.node && of.id.0 as u64 == self.group;
-        for stale in all.iter().filter(is_ours) {
-            if !valid.contains(&stale.id) {
+        for stale in self.own_endpoints().await? {
+            if stale.id.0 as u64 == self.group && !valid.contains(&stale.id) {
                 self.remove(&stale.id.to_string()).await?;
             }
         }

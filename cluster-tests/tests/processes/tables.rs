@@ -190,6 +190,8 @@ async fn node_without_a_peer_serves_its_entries_and_denies_no_network() -> anyho
         "endpoint ls",
         "endpoint rm app web",
         "service ls",
+        "policy denied",
+        "ipam status",
     ];
     for unknown in try_join_all(lines.map(|line| cluster[3].run_line(line))).await? {
         assert_eq!(unknown.code, Some(6), "{unknown:?}");

@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, inside};
+use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft::api::http::types::{SyncState, WatchEvent, WatchQuery};
@@ -168,11 +169,17 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
             Ok(Observation::when(degraded, || format!("{shown:?}")))
         })
         .await?;
-    let (read, removed, document, watched) = tokio::try_join!(
-        cluster[2].run_line("table get app t k"),
-        cluster[2].run_line("network rm app"),
+    let lines = [
+        "table get app t k",
+        "table watch app",
+        "network rm app",
+        "endpoint ls",
+        "endpoint inspect app web",
+        "service ls",
+    ];
+    let (refusals, document) = tokio::try_join!(
+        try_join_all(lines.map(|line| cluster[2].run_line(line))),
         request(&cluster[2], "GET /v1/discovery/traefik", ""),
-        cluster[2].run_line("table watch app")
     )?;
     let waited = cluster[2].run(&["network", "inspect", "app"]).await?;
     let status: Value = cluster[2].run(&["--json", "status"]).await?.json()?;
@@ -184,9 +191,13 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
     assert!(waited.done()?.contains("degraded"), "{waited:?}");
     assert_eq!(status["sync"]["degraded"], 1);
     assert_eq!(document.0, 503, "{document:?}");
-    removed.refused(6, &["has not synced network app"])?;
-    watched.refused(6, &["has not synced network app"])?;
-    read.refused(6, &["has not synced network app"])?;
+    for refused in refusals {
+        assert_eq!(refused.code, Some(6), "{refused:?}");
+        assert!(
+            refused.stderr.contains("has not synced network app"),
+            "{refused:?}"
+        );
+    }
     assert!(
         status["problems"]
             .to_string()

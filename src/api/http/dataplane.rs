@@ -105,6 +105,7 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn all(State(controller): State<Controller>) -> Result<Json<Vec<NetworkDataplane>>, Failure> {
+    controller.context.require_network_list().await?;
     compare(&controller, None).await
 }
 

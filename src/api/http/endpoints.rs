@@ -1,7 +1,9 @@
 //! Routes of endpoints and their handlers.
 
 use axum::{Json, extract::State, response::NoContent};
-use weft_controller::{DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint};
+use weft_controller::{
+    ControllerError, DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint,
+};
 use weft_driver::SandboxPlace;
 
 use super::{
@@ -48,7 +50,7 @@ async fn network_endpoints(
 }
 
 async fn list_endpoints(api: &Api, network: Option<&str>) -> JsonResult<Vec<Endpoint>> {
-    api.controller.context.await_first_entries(network).await?;
+    api.controller.context.require_entries(network).await?;
     let listed = api.controller.endpoints.list(network).await?;
     let names = api.names().await?;
     let shown = listed.into_iter().map(|view| views::endpoint(view, &names));
@@ -202,14 +204,14 @@ async fn endpoint_inspect(
     State(api): State<Api>,
     PathParams((network, endpoint)): PathParams<(String, String)>,
 ) -> JsonResult<EndpointDetail> {
-    api.controller
-        .context
-        .await_first_entries(Some(&network))
-        .await?;
-    let detail = api
-        .controller
-        .endpoints
-        .inspect(&network, &endpoint)
-        .await?;
+    let controller = &api.controller;
+    let inspect = || controller.endpoints.inspect(&network, &endpoint);
+    let detail = match inspect().await {
+        Err(ControllerError::NoSuchEndpoint { .. }) => {
+            controller.context.require_entries(Some(&network)).await?;
+            inspect().await?
+        }
+        found => found?,
+    };
     Ok(Json(show::endpoint_detail(detail, &api.names().await?)))
 }

@@ -37,7 +37,7 @@ async fn list(
 ) -> JsonResult<Vec<PolicyListing>> {
     api.controller
         .context
-        .await_first_entries(query.network.as_deref())
+        .require_entries(query.network.as_deref())
         .await?;
     let listed = api.controller.policies.list(query.network.as_deref());
     Ok(Json(listed.await?))
@@ -47,6 +47,7 @@ async fn denied(
     State(api): State<Api>,
     QueryString(query): QueryString<PolicyQuery>,
 ) -> JsonResult<DenialReport> {
+    api.controller.context.require_network_list().await?;
     let report = api.controller.denials(query.network.as_deref());
     Ok(Json(Box::pin(report).await?))
 }

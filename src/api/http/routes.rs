@@ -378,6 +378,7 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResu
 }
 
 async fn addresses(State(api): State<Api>) -> JsonResult<Vec<Pool>> {
+    api.controller.context.require_network_list().await?;
     Ok(Json(api.controller.networks.ipam().await?))
 }
 

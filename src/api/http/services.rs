@@ -50,7 +50,7 @@ pub(super) fn discovery_routes() -> Routes {
 }
 
 async fn list_all(State(api): State<Api>) -> JsonResult<Vec<Service>> {
-    api.controller.context.await_first_entries(None).await?;
+    api.controller.context.require_entries(None).await?;
     Ok(Json(api.controller.services.list(None).await?))
 }
 
@@ -60,7 +60,7 @@ async fn list(
 ) -> JsonResult<Vec<Service>> {
     api.controller
         .context
-        .await_first_entries(Some(&network))
+        .require_entries(Some(&network))
         .await?;
     Ok(Json(api.controller.services.list(Some(&network)).await?))
 }
@@ -81,7 +81,7 @@ async fn inspect(
 ) -> JsonResult<Service> {
     api.controller
         .context
-        .await_first_entries(Some(&network))
+        .require_entries(Some(&network))
         .await?;
     Ok(Json(
         api.controller.services.inspect(&network, &service).await?,

@@ -213,12 +213,12 @@ impl NetworkClient {
             let checked = uplink.check("STATUS", &Value::Null).await;
             checked.map_err(|error| CniError::Unavailable(error.to_string()))?;
         }
-        let status = self.client.status().await;
-        let status = status.map_err(|error| CniError::Unavailable(error.to_string()))?;
-        match status.ready {
-            true => Ok(()),
-            false => Err(CniError::Unavailable("weft is starting".to_owned())),
+        let unavailable = |error: ClientError| CniError::Unavailable(error.to_string());
+        if !self.client.status().await.map_err(unavailable)?.ready {
+            return Err(CniError::Unavailable("weft is starting".to_owned()));
         }
+        // Without the list of networks, no container can be added.
+        self.client.networks().await.map(drop).map_err(unavailable)
     }
 }
 

@@ -83,33 +83,8 @@ impl Context {
 
     /// Waits until this node has the entries of one network, or of all, and fails after the time limit.
     #[doc(hidden)]
-    pub async fn require_entries(&self, network: Option<&str>) -> Result<(), ControllerError> {
-        match self
-            .find_incomplete(network, Instant::now() + WAIT_MAX)
-            .await?
-        {
-            Some(late) => Err(not_synced(late.id, &format!("network {}", late.name))),
-            None => Ok(()),
-        }
-    }
-
-    /// As [`Self::require_entries`], but waits for the entries only in the first seconds after the start. Container runtimes send
-    /// these requests, and must also work on a node that cannot sync.
-    #[doc(hidden)]
-    pub async fn await_first_entries(&self, network: Option<&str>) -> Result<(), ControllerError> {
-        let deadline = self.readiness.started + WAIT_MAX;
-        if Instant::now() >= deadline {
-            return self.require_network_list().await;
-        }
-        self.find_incomplete(network, deadline).await.map(drop)
-    }
-
-    /// Returns a selected network whose entries this node still lacks at the deadline.
-    async fn find_incomplete(
-        &self,
-        wanted: Option<&str>,
-        deadline: Instant,
-    ) -> Result<Option<NetworkRecord>, ControllerError> {
+    pub async fn require_entries(&self, wanted: Option<&str>) -> Result<(), ControllerError> {
+        let deadline = Instant::now() + WAIT_MAX;
         self.require_network_list().await?;
         // Each round selects again, because a network may be removed meanwhile.
         'round: loop {
@@ -118,12 +93,12 @@ impl Context {
                     continue;
                 }
                 if Instant::now() >= deadline {
-                    return Ok(Some(network));
+                    return Err(not_synced(network.id, &format!("network {}", network.name)));
                 }
                 sleep(CHECK_EVERY).await;
                 continue 'round;
             }
-            return Ok(None);
+            return Ok(());
         }
     }
 }
@@ -231,7 +206,7 @@ impl FaultSource for TableReadiness {
 fn not_synced(network: NetworkId, subject: &str) -> ControllerError {
     ControllerError::Named {
         text: format!(
-            "this node has not synced {subject} yet: try again, or use another node; `weft status` shows the progress"
+            "this node has not synced {subject} yet: try again, or use another node; `weft doctor` checks the connections to other nodes"
         ),
         error: Box::new(ControllerError::NotAttached(network)),
     }
