@@ -8,6 +8,7 @@ use cluster_tests::{
     manual::{blocks, section},
 };
 use futures_util::future::try_join_all;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -144,8 +145,8 @@ async fn node_is_ready_only_after_it_has_published_its_entries() -> anyhow::Resu
     let mut cluster = with_network(2).await?;
     succeed(&cluster[1], "table put app t k v").await?;
     cluster[1].stop().await?;
-    // The node then waits for a leader before it publishes.
-    cluster[0].stop().await?;
+    // The node then waits for the leader before it publishes.
+    cluster[0].signal(Signal::SIGSTOP)?;
 
     cluster[1].start()?;
 
@@ -157,6 +158,7 @@ async fn node_is_ready_only_after_it_has_published_its_entries() -> anyhow::Resu
     // The record with the version is the last one that a node publishes.
     let members = client.members().await?;
     assert!(members.iter().any(|member| member.version.is_some()));
+    cluster[0].signal(Signal::SIGCONT)?;
     cluster.end().await
 }
 
