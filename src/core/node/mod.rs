@@ -16,7 +16,7 @@ mod member_list;
 mod paths;
 mod propagation;
 #[cfg(test)]
-mod replay_tests;
+mod restart_tests;
 mod sending;
 mod stale;
 mod streamed_datagrams;
