@@ -1,5 +1,7 @@
 //! The table entries that were written through the API and belong to no endpoint.
 
+use std::ops::Range;
+
 use redb::{ReadTransaction, ReadableTable, TableDefinition};
 
 use super::{
@@ -30,17 +32,12 @@ impl Store {
     /// Returns such entries of one network, with their times.
     #[doc(hidden)]
     pub fn timed_entries(&self, network: NetworkId) -> Result<Vec<(TableEntry, Hlc)>, StoreError> {
-        let prefix = codec::encode(&network);
+        let Range { start, end } = addresses_in(network);
         self.read(|transaction| {
             let mut entries = Vec::new();
-            for row in transaction
-                .open_table(ENTRIES)?
-                .range(prefix.as_slice()..)?
-            {
+            let table = transaction.open_table(ENTRIES)?;
+            for row in table.range(start.as_slice()..end.as_slice())? {
                 let (address, value) = row?;
-                if !address.value().starts_with(&prefix) {
-                    break;
-                }
                 entries.push(with_time(transaction, address.value(), value.value())?);
             }
             Ok(entries)
@@ -105,6 +102,26 @@ impl Store {
             Ok(())
         })
     }
+
+    /// Removes all such entries of a network.
+    #[doc(hidden)]
+    pub fn remove_entries(&self, network: NetworkId) -> Result<(), StoreError> {
+        let Range { start, end } = addresses_in(network);
+        self.change(|transaction| {
+            for table in [ENTRIES, ENTRY_TIMES] {
+                let mut table = transaction.open_table(table)?;
+                table.retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Returns the range of a network's addresses. The byte after the network is the length of a table name, which is at most 63.
+fn addresses_in(network: NetworkId) -> Range<Vec<u8>> {
+    let start = codec::encode(&network);
+    let end = [start.as_slice(), &[u8::MAX]].concat();
+    start..end
 }
 
 fn decode(address: &[u8], value: &[u8]) -> Result<(NetworkId, TableEntry), StorageFault> {
@@ -160,6 +177,29 @@ mod tests {
         );
         let rows = store.read(|transaction| Ok(transaction.open_table(ENTRY_TIMES)?.len()?));
         assert_eq!(rows.unwrap(), 3);
+    }
+
+    #[test]
+    fn removal_of_all_entries_keeps_those_of_other_networks() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path()).unwrap();
+        let networks = [1, 2, 250, 251, 255, 256, 257, 70_000].map(NetworkId);
+        for network in networks {
+            for key in ["a", "b"] {
+                let entry = entry(key, "v");
+                store.put_timed_entry(network, &entry, Hlc(7)).unwrap();
+            }
+        }
+
+        for (removed, network) in networks.into_iter().enumerate() {
+            assert_eq!(store.timed_entries(network).unwrap().len(), 2);
+            store.remove_entries(network).unwrap();
+
+            let left = 2 * (networks.len() - removed - 1);
+            let times = store.read(|transaction| Ok(transaction.open_table(ENTRY_TIMES)?.len()?));
+            assert_eq!(store.entries().unwrap().len(), left);
+            assert_eq!(times.unwrap(), left as u64);
+        }
     }
 
     fn entry(key: &str, value: &str) -> TableEntry {

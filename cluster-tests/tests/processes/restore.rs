@@ -139,11 +139,13 @@ async fn copied_data_directory_is_recovered_at_the_start() -> anyhow::Result<()>
 
 /// The file is overwritten in place, as by the rollback of a virtual machine. So only the other host can detect it.
 #[tokio::test]
-async fn endpoint_stays_out_of_a_new_network_with_the_same_id() -> anyhow::Result<()> {
+async fn endpoint_and_entry_stay_out_of_a_new_network_with_the_same_id() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 2).await?;
     let copy = copy_data(&mut cluster, &[0]).await?;
     let lost = cluster.create_network(0, "secret").await?;
     cluster.create_endpoint(1, "secret", "db").await?;
+    let put = cluster[1].run_line("table put secret t k v").await?;
+    put.done()?;
 
     cluster[1].stop().await?;
     roll_back(&mut cluster, &[0], &copy).await?;
@@ -163,6 +165,14 @@ async fn endpoint_stays_out_of_a_new_network_with_the_same_id() -> anyhow::Resul
     cluster.until_peer(&[0], "public", new.id, true).await?;
     assert_eq!(cluster[1].client().endpoints(None).await?.len(), 1);
     ensure!(cluster[0].logged().contains("the cluster is recovered"));
+    assert_eq!(cluster[1].client().entries("public", "t").await?, []);
+    // A published entry would be visible only until the setup of the new network.
+    let log = cluster[1].logged();
+    let restored = log.lines().rfind(|line| line.contains("restored entries"));
+    ensure!(
+        restored.context("no restore")?.contains("entries=0"),
+        "{log}"
+    );
     cluster.end().await
 }
 

@@ -541,11 +541,7 @@ impl NetworkAttachments {
     async fn forget_entries(&self, network: NetworkId) -> Result<(), ControllerError> {
         self.store
             .access(move |store| {
-                for (of, entry) in store.entries()? {
-                    if of == network {
-                        store.remove_entry(network, &entry.table, &entry.key)?;
-                    }
-                }
+                store.remove_entries(network)?;
                 for (of, address) in store.engine_addresses()? {
                     if of == network {
                         store.remove_engine_address(network, address)?;

@@ -90,8 +90,8 @@ impl NetworkAttachments {
             .await
     }
 
-    /// Withdraws the endpoints of bound networks that the cluster does not have. Returns the other networks. The cluster log of this
-    /// node must be up to date.
+    /// Withdraws the endpoints and deletes the entries of bound networks that the cluster does not have, so that a start does not
+    /// publish them in a new network with the same id. Returns the other networks. The cluster log of this node must be up to date.
     pub(crate) async fn withdraw_lost_networks(
         &self,
     ) -> Result<Vec<NetworkRecord>, ControllerError> {
@@ -111,6 +111,7 @@ impl NetworkAttachments {
                 == Some(lost)
             {
                 self.withdraw_endpoints(id).await?;
+                self.forget_entries(id).await?;
             }
         }
         Ok(networks)
