@@ -25,6 +25,9 @@ pub(crate) const ACCEPTS_FUTURE_SINCE: u8 = 3;
 /// Limit of nodes with a known version. Further nodes get the oldest version.
 const PEERS_MAX: usize = 16_384;
 
+/// A peer that has sent this many datagrams without its version supports only the oldest one. A full datagram omits the version.
+const REPORTED_WITHIN: u8 = 16;
+
 /// The newest version of this node, and the versions negotiated with others.
 #[derive(Clone, Debug)]
 pub struct PeerVersions {
@@ -39,6 +42,8 @@ struct PeerVersion {
     common: u8,
     /// Whether the peer knows this node's newest version.
     knows_ours: bool,
+    /// Number of datagrams that may still report the peer's version. Until it is zero, `common` is only a lower bound.
+    awaited: u8,
 }
 
 impl PeerVersions {
@@ -63,6 +68,7 @@ impl PeerVersions {
         };
         peer.common = peer.common.max(version.min(newest));
         peer.knows_ours |= version >= newest;
+        peer.awaited = peer.awaited.saturating_sub(1);
     }
 
     /// Handles a record with the newest version of a peer.
@@ -71,6 +77,7 @@ impl PeerVersions {
         if let Some(peer) = self.peer(from, boot) {
             peer.common = theirs.clamp(OLDEST, newest);
             peer.knows_ours |= theirs < newest;
+            peer.awaited = 0;
         }
     }
 
@@ -85,9 +92,10 @@ impl PeerVersions {
         (self.newest > OLDEST && !knows_ours).then_some(self.newest)
     }
 
-    /// Returns whether a known node uses an older version than this one.
+    /// Returns whether a node has negotiated an older version than this one. A node that has just started has not.
     pub(crate) fn has_peer_before(&self, version: u8) -> bool {
-        self.peers.values().any(|peer| peer.common < version)
+        let mut peers = self.peers.values();
+        peers.any(|peer| peer.awaited == 0 && peer.common < version)
     }
 
     /// Returns the number of known nodes for each negotiated version.
@@ -108,6 +116,7 @@ impl PeerVersions {
             boot,
             common: OLDEST,
             knows_ours: false,
+            awaited: REPORTED_WITHIN,
         };
         let peer = self.peers.entry(node).or_insert(fresh);
         if peer.boot < boot {
