@@ -64,7 +64,18 @@ impl Node {
         let listeners =
             Listeners::open(&config, ControlServer::open(&socket, &progress).await?).await?;
         let sockets = Sockets::bind(config.listen)?;
-        let member = LocalMember::find(&config, &store, &sockets, may_found, &progress).await?;
+        let member = match LocalMember::find(&config, &store, &sockets, may_found, &progress).await
+        {
+            Ok(member) => member,
+            Err(error) => {
+                // The aborted task of the server removes the socket. Outside these tests, the process ends.
+                drop(listeners);
+                while socket.exists() {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                return Err(error);
+            }
+        };
         let daemon = Daemon::start(
             member,
             false,
