@@ -215,6 +215,12 @@ impl SyncClient {
         calls.any(|call| call.network == network && is_recent(call))
     }
 
+    /// Returns whether a request for a network that was sent before a time has no response yet.
+    pub(super) fn has_call_before(&self, time: Instant, network: NetworkId) -> bool {
+        let mut calls = self.in_flight.values();
+        calls.any(|call| call.network == network && call.until < time + CALL_TIMEOUT)
+    }
+
     /// Returns the parts of a network that were recently requested from members.
     fn in_flight_parts(
         &self,
@@ -480,6 +486,7 @@ impl AntiEntropy {
                 Ok(())
             }
             (SyncStep::Fetch(scope, start), SyncResult::Deltas(page)) => {
+                self.record_peer_state(from, call.network, page.synced);
                 let requested = RequestedPage {
                     deltas: &page,
                     network: call.network,

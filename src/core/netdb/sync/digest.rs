@@ -74,6 +74,7 @@ impl AntiEntropy {
         // Later than the next probe, which then shares its wake-up and its datagram with the digests.
         let until_next = parts.gossip.rng().random_range(1.0..1.1);
         self.next_digest = now.instant + self.config.digest_every.mul_f64(until_next);
+        self.forget_absent_peers(parts.store);
         self.mark_single_member_networks(parts.store, now.instant);
         for (node, log, seq) in parts.store.raise_own_floors(now) {
             let query = QueuedMessage::ProgressQuery(ProgressQuery { log, seq });
@@ -181,6 +182,7 @@ impl AntiEntropy {
             let Some(hash) = parts.store.root(network) else {
                 continue;
             };
+            self.record_peer_state(from, network, root.synced);
             let equal = hash == root.hash;
             if let Some(log) = parts.store.our_log(network).filter(|_| equal) {
                 let (head, _) = parts.store.position(&log);

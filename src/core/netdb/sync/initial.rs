@@ -11,8 +11,8 @@ use super::{
 };
 use crate::model::{Instant, NetworkId, NodeId};
 
-/// For this long after its attachment a node accepts only synced peers as complete. Afterwards it accepts any peer,
-/// because all members may be new.
+/// For this long after its attachment a node accepts only synced peers as complete. Afterwards all members may be new, so it accepts
+/// any peer, unless a synced one is known or an early request has no response yet.
 pub const ACCEPT_UNSYNCED_AFTER: Duration = Duration::from_secs(3);
 
 /// How far along the ring members are asked while none answers (hedged requests; Dean and Barroso, The Tail at Scale,
@@ -44,6 +44,8 @@ pub(super) struct InitialSync {
     hedged: u32,
     /// Whether a member answered that is new too. Then all members may be new, and digests show when one is synced.
     met_unsynced: bool,
+    /// The last member that has reported that it is synced.
+    synced_peer: Option<NodeId>,
     /// The parts of the hash tree that are not complete.
     missing: BucketSet,
 }
@@ -54,8 +56,8 @@ impl InitialSync {
         self.hedges_left > 0 && !self.met_unsynced
     }
 
-    /// Returns whether peers that are not synced are accepted too.
-    fn accepts_unsynced(&self, now: Instant) -> bool {
+    /// Returns whether the time has passed in which only synced peers are accepted.
+    fn is_late(&self, now: Instant) -> bool {
         self.since + ACCEPT_UNSYNCED_AFTER <= now
     }
 }
@@ -76,6 +78,7 @@ impl AntiEntropy {
             hedges_left: HEDGES_MAX * ROUND_WEIGHT,
             hedged: 0,
             met_unsynced: false,
+            synced_peer: None,
             missing: BucketSet::whole(),
         };
         self.initial.insert(network, joining);
@@ -194,6 +197,26 @@ impl AntiEntropy {
         }
     }
 
+    /// Records whether a peer has reported that it is synced.
+    pub(super) fn record_peer_state(&mut self, peer: NodeId, network: NetworkId, is_synced: bool) {
+        let Some(joining) = self.initial.get_mut(&network) else {
+            return;
+        };
+        if is_synced {
+            joining.synced_peer = Some(peer);
+        } else {
+            joining.synced_peer.take_if(|known| *known == peer);
+        }
+    }
+
+    /// Forgets the synced peers that have failed or detached.
+    pub(super) fn forget_absent_peers(&mut self, store: &LogStore) {
+        for (network, joining) in &mut self.initial {
+            let is_absent = |peer: &mut NodeId| !store.owners().is_attached(*peer, *network);
+            joining.synced_peer.take_if(is_absent);
+        }
+    }
+
     /// Marks a part of a network as equal to that of a peer. The network is synced when all parts are marked.
     pub(super) fn mark_range_synced(
         &mut self,
@@ -203,10 +226,18 @@ impl AntiEntropy {
         synced: bool,
     ) {
         self.compared.insert(network);
+        let knows_members = self.knows_members(network);
         let Some(joining) = self.initial.get_mut(&network) else {
             return self.set_state(network, SyncState::Synced);
         };
-        if synced || joining.accepts_unsynced(now) {
+        // Otherwise two new nodes would confirm each other while the entries of a slow member are on their way.
+        let accepts_unsynced = joining.is_late(now)
+            && knows_members
+            && joining.synced_peer.is_none()
+            && !self
+                .client
+                .has_call_before(joining.since + ACCEPT_UNSYNCED_AFTER, network);
+        if synced || accepts_unsynced {
             joining.missing.subtract(part);
             if joining.missing.is_empty() {
                 self.set_state(network, SyncState::Synced);
@@ -217,25 +248,29 @@ impl AntiEntropy {
     }
 
     /// Marks networks as synced whose only member is this node, after a time in which other members could have been
-    /// discovered. The members of a network are known once the cluster scope is synced.
+    /// discovered.
     pub(super) fn mark_single_member_networks(&mut self, store: &mut LogStore, now: Instant) {
         let joining = self.initial.iter();
         let waiting: Vec<NetworkId> = joining
-            .filter(|(_, joining)| joining.accepts_unsynced(now))
+            .filter(|(_, joining)| joining.is_late(now))
             .map(|(network, _)| *network)
             .collect();
         for network in waiting {
-            let knows_members = network == NetworkId::CLUSTER || self.is_synced(NetworkId::CLUSTER);
-            if knows_members && store.ring(network).others().next().is_none() {
+            if self.knows_members(network) && store.ring(network).others().next().is_none() {
                 self.set_state(network, SyncState::Synced);
             }
         }
     }
 
+    /// The members of a network are known once the cluster scope is synced.
+    fn knows_members(&self, network: NetworkId) -> bool {
+        network == NetworkId::CLUSTER || self.is_synced(NetworkId::CLUSTER)
+    }
+
     /// Returns whether a network is in its initial sync and accepts only synced peers.
     pub(super) fn is_initial_sync(&self, now: Instant, network: NetworkId) -> bool {
         let joining = self.initial.get(&network);
-        joining.is_some_and(|joining| !joining.accepts_unsynced(now))
+        joining.is_some_and(|joining| !joining.is_late(now))
     }
 
     /// Schedules a request to a member for the missing parts of a new network, unless such a request is in flight.

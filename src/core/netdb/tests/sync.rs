@@ -495,3 +495,34 @@ impl Signer for RejectsApp {
         !message.starts_with(&of_app) && Unsigned.has_signed(by, message, signature)
     }
 }
+
+#[test]
+fn restarted_nodes_do_not_confirm_each_other_while_a_synced_member_is_slow() {
+    for has_failed in [false, true] {
+        let mut net = TestNetwork::new(3);
+        net.attach([1, 2, 3], APP);
+        net.put(3, "k", &"v".repeat(4_000));
+        net.run(Duration::from_secs(5));
+        net.slow.push(3);
+
+        net.restart_unnoticed(1, 2);
+        net.restart_unnoticed(2, 2);
+        net.up(1, 2);
+        net.up(2, 2);
+        net.attach([1, 2], APP);
+        net.run(Duration::from_secs(25));
+
+        assert_ne!(net.state(1), SyncState::Synced);
+        assert_ne!(net.state(2), SyncState::Synced);
+
+        if has_failed {
+            net.cut(3);
+        } else {
+            net.slow.clear();
+        }
+        net.run(Duration::from_secs(15));
+
+        assert_eq!([net.state(1), net.state(2)], [SyncState::Synced; 2]);
+        assert_eq!(net.seen(1, "k").is_none(), has_failed);
+    }
+}
