@@ -61,7 +61,9 @@ impl NetDb {
         let (network, table, key) = address;
         let replica = self.store.replica(network);
         let replica = replica.ok_or(WriteError::NotAttached(network))?;
-        let owner = replica.owner(table.as_str(), key.as_bytes());
+        // A member that has returned is alive, so it keeps its keys while its log is hidden.
+        let is_returning = |log: &LogId| self.store.returning().contains(log);
+        let owner = replica.owner_including(table.as_str(), key.as_bytes(), is_returning);
         match (mode, owner) {
             (PutMode::Create, Some(owner)) => return Err(WriteError::AlreadyExists { owner }),
             (PutMode::Update, None) => return Err(WriteError::NotFound),

@@ -379,7 +379,19 @@ impl Replica {
 
     /// Returns the owner of the visible entry of a key.
     pub(crate) fn owner(&self, table: &str, key: &[u8]) -> Option<NodeId> {
-        let (_, owner) = winner(&self.logs, self.mutated, &self.find(table, key)?.versions)?;
+        self.owner_including(table, key, |_| false)
+    }
+
+    /// As [`Self::owner`], as if the logs that `is_included` selects were shown, too.
+    pub(crate) fn owner_including(
+        &self,
+        table: &str,
+        key: &[u8],
+        is_included: impl Fn(&LogId) -> bool,
+    ) -> Option<NodeId> {
+        let versions = &self.find(table, key)?.versions;
+        let is_shown = |log: &Log| log.shown || is_included(&log.id);
+        let (_, owner) = winner(&self.logs, self.mutated, versions, is_shown)?;
         Some(owner)
     }
 
@@ -484,8 +496,9 @@ fn winner<'a>(
     logs: &Slots<Log>,
     mutated: Mutated,
     versions: &'a KeyVersions,
+    is_shown: impl Fn(&Log) -> bool,
 ) -> Option<(&'a KeyVersion, NodeId)> {
-    let shown_log = |version: &KeyVersion| logs.get(version.log).filter(|log| log.shown);
+    let shown_log = |version: &KeyVersion| logs.get(version.log).filter(|log| is_shown(log));
     let is_newest = |id: &LogId| {
         let mut others = versions.as_slice().iter().filter_map(shown_log);
         !others.any(|other| other.id.owner == id.owner && other.id > *id)
@@ -507,7 +520,7 @@ fn visible_entry(
     mutated: Mutated,
     versions: &KeyVersions,
 ) -> Option<VisibleEntry> {
-    let (version, owner) = winner(logs, mutated, versions)?;
+    let (version, owner) = winner(logs, mutated, versions, |log| log.shown)?;
     Some(VisibleEntry {
         owner,
         written: version.written,

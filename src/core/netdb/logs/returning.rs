@@ -58,7 +58,7 @@ impl ReturningLogs {
         }
     }
 
-    pub(super) fn contains(&self, log: &LogId) -> bool {
+    pub(crate) fn contains(&self, log: &LogId) -> bool {
         self.logs.contains_key(log)
     }
 

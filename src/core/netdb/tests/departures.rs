@@ -60,6 +60,25 @@ fn entries_of_a_returned_node_that_does_not_answer_appear_after_a_delay() {
 }
 
 #[test]
+fn returned_node_keeps_its_keys_while_its_log_is_hidden() {
+    let mut net = TestNetwork::new(2);
+    net.attach([1, 2], APP);
+    net.put(2, "kept", "old");
+    net.put(2, "moved", "old");
+    net.cut(2);
+    net.put(1, "moved", "new");
+
+    net.up(2, 1);
+
+    assert_eq!(net.seen(1, "kept"), None);
+    assert_eq!(
+        net.try_put(1, "kept", "new", PutMode::Upsert),
+        Err(WriteError::NotOwner { owner: NodeId(2) })
+    );
+    net.try_put(1, "moved", "newer", PutMode::Update).unwrap();
+}
+
+#[test]
 fn entries_of_a_node_that_leaves_are_removed() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
