@@ -102,9 +102,13 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<EntryView, ControllerError> {
-        let network = self.readable_network(network).await?;
-        let found = self.handle.get(network, table, key).await?;
-        found.ok_or(ControllerError::NoSuchEntry)
+        let network = self.synced_network(network).await?;
+        let get = || self.handle.get(network, table.clone(), key.clone());
+        if let Some(found) = get().await? {
+            return Ok(found);
+        }
+        self.handle.until_caught_up(Some(network)).await?;
+        get().await?.ok_or(ControllerError::NoSuchEntry)
     }
 
     /// Writes an entry of this node to disk, then to the database.
@@ -192,8 +196,14 @@ impl NetworkTables {
         Ok(self.handle.watch(filter, from))
     }
 
-    /// Finds a network, and waits until this node has its entries.
+    /// Finds a network, and waits until this node shows the entries of all live members.
     async fn readable_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
+        let network = self.synced_network(wanted).await?;
+        self.handle.until_caught_up(Some(network)).await?;
+        Ok(network)
+    }
+
+    async fn synced_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
         let network = self.find_network(wanted).await?;
         self.context.readiness().require(network, wanted).await?;
         Ok(network)

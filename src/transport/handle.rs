@@ -328,6 +328,27 @@ impl Handle {
             .await
     }
 
+    /// Waits until this node shows the entries of the members that have returned before this call, in one network or in all. The
+    /// database limits that time for each member.
+    #[doc(hidden)]
+    pub async fn until_caught_up(&self, network: Option<NetworkId>) -> Result<(), Stopped> {
+        const CHECK_EVERY: Duration = Duration::from_millis(5);
+        let mut called = None;
+        loop {
+            let pending = self.ask(move |node, now| {
+                let called = called.unwrap_or(now.instant);
+                node.netdb()
+                    .is_catching_up(network, called)
+                    .then_some(called)
+            });
+            called = pending.await?;
+            if called.is_none() {
+                return Ok(());
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
     /// Returns a receiver for the synchronisation state of each attached network.
     pub fn synced(&self) -> watch::Receiver<SyncStates> {
         self.synced.clone()

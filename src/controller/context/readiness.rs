@@ -88,7 +88,8 @@ impl Context {
         self.require_network_list().await?;
         // Each round selects again, because a network may be removed meanwhile.
         'round: loop {
-            for network in self.one_network_or_all(wanted).await? {
+            let networks = self.one_network_or_all(wanted).await?;
+            for network in &networks {
                 if self.readiness.is_complete(network.id).await? {
                     continue;
                 }
@@ -98,7 +99,8 @@ impl Context {
                 sleep(CHECK_EVERY).await;
                 continue 'round;
             }
-            return Ok(());
+            let only = wanted.and(networks.first()).map(|network| network.id);
+            return Ok(self.handle.until_caught_up(only).await?);
         }
     }
 }
@@ -148,7 +150,7 @@ impl TableReadiness {
         Ok(self.is_restored() && self.handle.is_complete(network).await?)
     }
 
-    /// Waits until this node has all entries of a network, and fails after the time limit.
+    /// Waits until this node has synced a network, and fails after the time limit.
     pub(crate) async fn require(
         &self,
         network: NetworkId,
@@ -177,7 +179,7 @@ impl TableReadiness {
         self.wait(network, self.started + WAIT_MAX).await.map(drop)
     }
 
-    /// Returns whether this node has all entries of a network before the deadline.
+    /// Returns whether this node has synced a network before the deadline.
     async fn wait(&self, network: NetworkId, deadline: Instant) -> Result<bool, Stopped> {
         while Instant::now() < deadline {
             if self.is_complete(network).await? {

@@ -404,9 +404,11 @@ impl NetDb {
         }
     }
 
-    /// Returns whether this node still hides entries of a member that has returned.
-    pub(crate) fn is_catching_up(&self, network: NetworkId) -> bool {
-        self.store.returning().has_log_in(network)
+    /// Returns whether this node still hides entries of a member that had returned at this time, in one network or in any.
+    #[doc(hidden)]
+    pub fn is_catching_up(&self, network: Option<NetworkId>, time: Instant) -> bool {
+        let mut networks = self.store.returning().networks_at(time);
+        networks.any(|found| network.is_none_or(|network| network == found))
     }
 
     /// Handles a member that is down: its entries are hidden, and removed after the retention.

@@ -13,16 +13,13 @@ use crate::{
 const LIST_UPDATED_WITHIN: Duration = Duration::from_secs(6);
 
 impl Node {
-    /// Returns whether this node shows all entries of a network that it can get: it has synced, or no peer is reachable.
+    /// Returns whether this node has the entries of a network that it can get: it has synced, or no peer is reachable.
     #[doc(hidden)]
     pub fn is_complete(&self, now: Instant, network: NetworkId) -> bool {
         let Some(is_synced) = self.netdb.is_synced(network) else {
             return false;
         };
-        if self.netdb.is_catching_up(network)
-            || self.awaits_returned_peer(network)
-            || self.awaits_returned_peer(NetworkId::CLUSTER)
-        {
+        if self.awaits_returned_peer(network) || self.awaits_returned_peer(NetworkId::CLUSTER) {
             return false;
         }
         if is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true) {

@@ -62,8 +62,11 @@ impl ReturningLogs {
         self.logs.contains_key(log)
     }
 
-    pub(crate) fn has_log_in(&self, network: NetworkId) -> bool {
-        self.logs.keys().any(|log| log.network == network)
+    /// Returns the networks with a log whose owner had returned at this time. A network can be repeated.
+    pub(crate) fn networks_at(&self, time: Instant) -> impl Iterator<Item = NetworkId> {
+        let logs = self.logs.iter();
+        logs.filter(move |(_, returning)| returning.since <= time)
+            .map(|(log, _)| log.network)
     }
 
     /// Records the first head that the owner reports. Later ones would keep the log of a busy writer hidden.

@@ -50,12 +50,15 @@ fn entries_of_a_returned_node_that_does_not_answer_appear_after_a_delay() {
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
     net.cut(2);
-
-    net.up(2, 1);
-    assert!(net.dbs[&1].is_catching_up(APP));
+    let before = net.now.instant;
     net.run(Duration::from_secs(3));
 
-    assert!(!net.dbs[&1].is_catching_up(APP));
+    net.up(2, 1);
+    assert!(net.dbs[&1].is_catching_up(Some(APP), net.now.instant));
+    assert!(!net.dbs[&1].is_catching_up(Some(APP), before));
+    net.run(Duration::from_secs(3));
+
+    assert!(!net.dbs[&1].is_catching_up(None, net.now.instant));
     assert_eq!(net.seen(1, "k").as_deref(), Some("v"));
 }
 
