@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::try_join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher};
@@ -285,6 +286,24 @@ impl Handle {
         let version = self
             .ask(move |node, _| node.netdb().written(network))
             .await??;
+        Ok((version, self.until_applied(version, limit).await?))
+    }
+
+    /// Waits at most `limit` until every live member has dropped the entries of this node's former start. [`Self::acknowledged`]
+    /// has the result.
+    #[doc(hidden)]
+    pub async fn until_start_is_applied(&self, limit: Duration) -> Result<(), Stopped> {
+        let writes = self.ask(|node, _| node.netdb().unacknowledged_ready_writes());
+        let writes = writes.await?.into_iter();
+        try_join_all(writes.map(|write| self.until_applied(write, limit))).await?;
+        Ok(())
+    }
+
+    async fn until_applied(
+        &self,
+        version: WriteId,
+        limit: Duration,
+    ) -> Result<BarrierResult, Stopped> {
         let (reply, ended) = oneshot::channel();
         let command = LoopCommand::Await {
             version,
@@ -293,10 +312,10 @@ impl Handle {
         };
         let sent = self.commands.send(command).await;
         sent.map_err(|_stopped| Stopped)?;
-        Ok((version, ended.await.map_err(|_stopped| Stopped)?))
+        ended.await.map_err(|_stopped| Stopped)
     }
 
-    /// Returns the other live members that have acknowledged this node's log in a network up to an entry number.
+    /// Returns the other live members that have acknowledged this node's start, and its log in a network up to an entry number.
     #[doc(hidden)]
     pub async fn acknowledged(
         &self,

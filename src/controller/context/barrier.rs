@@ -92,7 +92,12 @@ impl Context {
         let deadline = self.now() + limit;
         let left = || deadline.saturating_duration_since(self.now());
         loop {
-            let mut applied = self.barrier(network, left()).await?;
+            let (applied, started) = tokio::join!(
+                self.barrier(network, left()),
+                self.handle.until_start_is_applied(left())
+            );
+            started?;
+            let mut applied = applied?;
             let mut confirmed = self
                 .handle
                 .acknowledged(network, applied.version.seq)

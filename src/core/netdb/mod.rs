@@ -201,6 +201,8 @@ pub struct NetDb {
     sync: AntiEntropy,
     gaps: Gaps,
     barriers: Barriers,
+    /// The writes that a member needs before it drops the entries of this node's former generation.
+    ready_writes: Vec<WriteId>,
     is_follower: bool,
     deliveries: Option<DeliveryLog>,
 }
@@ -224,6 +226,7 @@ impl NetDb {
             sync: AntiEntropy::new(Arc::clone(&config), now.instant),
             gaps: Gaps::default(),
             barriers: Barriers::default(),
+            ready_writes: Vec::new(),
             is_follower: false,
             deliveries: None,
             config,
@@ -488,12 +491,40 @@ impl NetDb {
         id
     }
 
-    /// Returns the other live members that have acknowledged this node's log in a network up to an entry number.
+    /// Returns the other live members that have acknowledged this node's log in a network up to an entry number, and the end of its
+    /// former generation. A deletion before the restart has no entry in that log.
     #[doc(hidden)]
     pub fn acknowledged(&self, network: NetworkId, seq: u64) -> impl Iterator<Item = NodeId> {
         self.attached(network).filter(move |node| {
-            *node != self.store.our_id() && self.store.progress(network, *node) >= seq
+            *node != self.store.our_id()
+                && self.store.progress(network, *node) >= seq
+                && !self
+                    .ready_writes
+                    .iter()
+                    .any(|write| self.lacks(*node, write))
         })
+    }
+
+    /// Returns the writes that a live member must still acknowledge to confirm the end of this node's former generation.
+    #[doc(hidden)]
+    pub fn unacknowledged_ready_writes(&self) -> Vec<WriteId> {
+        let mut writes = self.ready_writes.clone();
+        writes.retain(|write| {
+            self.store
+                .owners()
+                .alive()
+                .any(|node| self.lacks(node, write))
+        });
+        writes
+    }
+
+    /// Returns whether another member of a network has not acknowledged a write in this node's current log there.
+    fn lacks(&self, node: NodeId, write: &WriteId) -> bool {
+        let network = write.log.network;
+        self.store.progress(network, node) < write.seq
+            && node != self.store.our_id()
+            && self.store.owners().is_attached(node, network)
+            && self.store.our_log(network) == Some(write.log)
     }
 
     pub(crate) fn cancel_barrier(&mut self, id: BarrierId) {

@@ -269,17 +269,19 @@ impl NetDb {
             .our_log(NetworkId::CLUSTER)
             .expect("every node carries the cluster scope");
         let networks = self.store.networks().into_iter();
-        let heads: Vec<(NetworkId, u64, u64)> = networks
+        let mut writes: Vec<WriteId> = networks
             .filter(|network| *network != NetworkId::CLUSTER)
-            .filter_map(|network| {
-                let log = self.store.our_log(network)?;
-                Some((network, log.epoch, self.store.position(&log).0))
-            })
+            .filter_map(|network| self.written(network).ok())
+            .collect();
+        let heads: Vec<(NetworkId, u64, u64)> = writes
+            .iter()
+            .map(|write| (write.log.network, write.log.epoch, write.seq))
             .collect();
         let value = Value::new(codec::encode(&heads))?;
         let table = TableName::new(READY_TABLE)?;
         let key = Key::new(self.store.our_id().0.to_be_bytes())?;
-        self.write(now, scope, &table, &key, Some(&value))?;
+        writes.push(self.write(now, scope, &table, &key, Some(&value))?);
+        self.ready_writes = writes;
         self.release_own_entries(now.instant);
         Ok(())
     }

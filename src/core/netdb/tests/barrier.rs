@@ -114,3 +114,28 @@ fn barrier_of_the_only_member_finishes_immediately() {
 
     assert_eq!(ended(&mut net, 1), Some((id, BarrierResult::Everywhere)));
 }
+
+#[test]
+fn deletion_before_a_restart_is_acknowledged_only_with_the_new_generation() {
+    let mut net = with_members(3);
+    net.put(1, "k", "v");
+    net.cut.push(3);
+    net.restart(1, 2);
+    net.ready(1);
+    net.attach([1], APP);
+    net.run(Duration::from_secs(1));
+
+    let acknowledged = |net: &mut TestNetwork| -> Vec<NodeId> {
+        for write in net.dbs[&1].unacknowledged_ready_writes() {
+            wait(net, 1, write, Duration::from_secs(1));
+        }
+        net.run(Duration::from_secs(1));
+        net.dbs[&1].acknowledged(APP, 0).collect()
+    };
+
+    assert_eq!(acknowledged(&mut net), [NodeId(2)]);
+    assert_eq!(net.seen(3, "k").as_deref(), Some("v"));
+    net.cut.clear();
+    assert_eq!(acknowledged(&mut net), [NodeId(2), NodeId(3)]);
+    assert_eq!(net.seen(3, "k"), None);
+}
