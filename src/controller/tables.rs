@@ -118,9 +118,7 @@ impl NetworkTables {
         entry: TableEntry,
         mode: PutMode,
     ) -> Result<(), ControllerError> {
-        let record = self.context.network_or_stored(network).await?;
-        // The network's driver must be ready: only then are its reserved tables known.
-        let record = self.context.ready(record).await?;
+        let record = self.writable_network(network, &entry).await?;
         let readiness = self.context.readiness();
         match mode {
             PutMode::Upsert => readiness.wait_during_start(record.id).await?,
@@ -207,6 +205,27 @@ impl NetworkTables {
         let network = self.find_network(wanted).await?;
         self.context.readiness().require(network, wanted).await?;
         Ok(network)
+    }
+
+    /// Finds a network, and waits for its driver: only then are its reserved tables known. Without the list of networks no driver is
+    /// set up, so only a key that has passed that check before can be written.
+    async fn writable_network(
+        &self,
+        wanted: &str,
+        entry: &TableEntry,
+    ) -> Result<NetworkRecord, ControllerError> {
+        if !self.context.has_network_list().await? {
+            let record = self.context.network_or_stored(wanted).await?;
+            let network = record.id;
+            let entry = entry.clone();
+            let stored = self
+                .store
+                .access(move |store| store.timed_entry(network, &entry.table, &entry.key));
+            if stored.await?.is_some() && !self.context.has_network_list().await? {
+                return Ok(record);
+            }
+        }
+        self.context.ready_network(wanted).await
     }
 
     async fn find_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {

@@ -185,7 +185,10 @@ async fn node_without_a_peer_serves_its_entries_and_denies_no_network() -> anyho
     assert_eq!(first_read(&cluster[3], "k").await?.value, "v".into());
     let missing = cluster[3].run_line("table get app t other").await?;
     missing.refused(4, &["no entry"])?;
+    succeed(&cluster[3], "table put app t k new").await?;
+    assert_eq!(first_read(&cluster[3], "k").await?.value, "new".into());
     let lines = [
+        "table put app t other v",
         "table ls other",
         "network ls",
         "network inspect app",

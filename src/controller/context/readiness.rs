@@ -67,7 +67,7 @@ impl Context {
         }
     }
 
-    async fn has_network_list(&self) -> Result<bool, Stopped> {
+    pub(crate) async fn has_network_list(&self) -> Result<bool, Stopped> {
         Ok(self.handle.cluster_log_position().await? > 0)
     }
 
