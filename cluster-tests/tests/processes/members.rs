@@ -218,6 +218,36 @@ async fn watch_has_the_name_in_each_event_and_labels_on_request() -> anyhow::Res
     cluster.end().await
 }
 
+#[tokio::test]
+async fn first_list_after_a_restart_has_the_labels_of_all_live_members() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    for at in 0..2 {
+        cluster[at].run_line("node label role=db").await?.done()?;
+    }
+    // With an entry, the node publishes its own labels only after an answer of the leader.
+    cluster.create_network(0, "app").await?;
+    cluster[1].run_line("table put app t k v").await?.done()?;
+    cluster[1].stop().await?;
+
+    cluster[1].start()?;
+
+    let first = async {
+        loop {
+            if let Ok(members) = cluster[1].client().members().await {
+                return members;
+            }
+        }
+    };
+    let members = timeout(REPORTED_WITHIN, first).await?;
+    for member in members
+        .iter()
+        .filter(|member| member.state == MemberState::Alive)
+    {
+        assert_eq!(member.labels.get("role"), Some("db"), "{members:?}");
+    }
+    cluster.end().await
+}
+
 /// Checks the history of `victim`, which was killed and has returned.
 async fn check_history(cluster: &Cluster, victim: NodeId) -> anyhow::Result<()> {
     let shown = cluster[0].run(&["debug", "member", "n3", "--json"]).await?;

@@ -103,8 +103,8 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn members(State(controller): State<Controller>) -> Result<Json<Vec<ListedMember>>, Failure> {
+    let members = controller.members.synced_list().await?.into_iter();
     let paths = controller.members.paths().await?;
-    let members = controller.members.list().await?.into_iter();
     let members: Vec<Member> = members.map(member).collect();
     let name_of = |node| {
         let relay = members.iter().find(|member| member.node == node);

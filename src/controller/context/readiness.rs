@@ -142,6 +142,11 @@ impl TableReadiness {
         self.is_restored.store(true, Ordering::Release);
     }
 
+    /// Returns whether the node is in the first seconds after its start, and has not synced a network yet.
+    pub(crate) async fn is_starting(&self, network: NetworkId) -> Result<bool, Stopped> {
+        Ok(self.started.elapsed() < WAIT_MAX && !self.handle.is_complete(network).await?)
+    }
+
     fn is_restored(&self) -> bool {
         self.is_restored.load(Ordering::Acquire)
     }

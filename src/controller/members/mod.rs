@@ -9,11 +9,11 @@ pub(super) mod versions;
 pub(super) mod voters;
 pub(super) mod watch;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use weft_core::{
     membership::TransitionCause,
-    model::{Labels, Name, NodeId},
+    model::{Labels, Name, NetworkId, NodeId},
     tables::{MEMBERS, NODES},
 };
 use weft_raft::Raft;
@@ -22,6 +22,9 @@ use weft_transport::{self as runtime, Handle, MembershipView};
 use super::{
     Context, ControllerError, Dependencies, NamedMember, context::local_store::LocalStore,
 };
+
+/// Interval of the check while a request waits for the records of a member.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// A state change of a member, with node names.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,10 +86,34 @@ impl MemberDirectory {
         Ok(self.list_at().await?.0)
     }
 
+    /// As [`Self::list`]. During the start, it waits until the names and labels of the live members have arrived.
+    #[doc(hidden)]
+    pub async fn synced_list(&self) -> Result<Vec<NamedMember>, ControllerError> {
+        Ok(self.synced_list_at().await?.0)
+    }
+
+    async fn synced_list_at(&self) -> Result<(Vec<NamedMember>, u64), ControllerError> {
+        let lacks_record = |named: &NamedMember| {
+            named.version.is_none() && named.member.state.is_alive() && !named.member.ours
+        };
+        loop {
+            let readiness = self.context.readiness();
+            let is_starting = readiness.is_starting(NetworkId::CLUSTER).await?;
+            let (members, revision) = self.list_at().await?;
+            if !is_starting || !members.iter().any(lacks_record) {
+                return Ok((members, revision));
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
     async fn list_at(&self) -> Result<(Vec<NamedMember>, u64), ControllerError> {
         let (members, revision) = self.handle.members_at().await?;
         let records = self.context.node_records().await?;
         let mut labels = self.node_labels().await?;
+        if !records.contains_key(&self.context.node()) {
+            labels.insert(self.context.node(), self.labels().await?);
+        }
         let mut capabilities = self.node_capabilities().await?;
         let names = self.member_names().await?;
         let away = self.handle.away_members().await?.into_iter();
@@ -94,7 +121,7 @@ impl MemberDirectory {
         let away: BTreeMap<NodeId, _> = away.collect();
         let (leader, raft) = (self.raft.leader(), self.raft.status());
         let views = members.into_iter().map(|member| NamedMember {
-            name: names.get(&member.node).cloned(),
+            name: (names.get(&member.node).cloned()).or_else(|| self.last_name(member.node)),
             version: records.get(&member.node).map(|record| {
                 let capabilities = capabilities.get(&member.node);
                 versions::release(&record.version, capabilities.map_or(&[], Vec::as_slice))

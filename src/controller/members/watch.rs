@@ -16,14 +16,13 @@ use weft_core::{
 };
 use weft_transport::{RowEvent, Stopped, TableWatcher};
 
+use super::CHECK_EVERY;
 use crate::{ControllerError, MemberDirectory, NamedMember, NamedTransition};
 
 /// Maximum number of transitions to read at once.
 const EXAMINED_MAX: usize = 512;
 /// A node can detect a member before it receives the name. The event then waits until it is this old.
 const NAMED_WITHIN: Duration = Duration::from_secs(5);
-/// Interval of the check while an event waits for a name.
-const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Event for a watcher of the members.
 #[derive(Clone, Debug)]
@@ -158,14 +157,10 @@ impl MemberWatch {
     async fn list(&mut self) -> Result<MemberWatchEvent, ControllerError> {
         let deadline = self.members.context.now() + NAMED_WITHIN;
         loop {
-            let (mut members, revision) = self.members.list_at().await?;
-            let mut lacks_name = false;
-            for named in members.iter_mut().filter(|named| named.name.is_none()) {
-                let member = &named.member;
-                named.name = self.members.last_name(member.node);
-                lacks_name |=
-                    named.name.is_none() && self.awaits_name(Some(member.state), member.since);
-            }
+            let (members, revision) = self.members.synced_list_at().await?;
+            let lacks_name = members.iter().any(|NamedMember { name, member, .. }| {
+                name.is_none() && self.awaits_name(Some(member.state), member.since)
+            });
             if lacks_name && self.members.context.now() < deadline {
                 sleep(CHECK_EVERY).await;
                 continue;
