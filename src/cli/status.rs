@@ -93,6 +93,10 @@ impl NodeNames {
         Self(members.iter().filter_map(named).collect())
     }
 
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
     /// Returns the node's name, or its id.
     pub(super) fn show(&self, node: NodeId) -> String {
         self.0

@@ -1,6 +1,6 @@
 //! `weft table`.
 
-use std::io::Read;
+use std::{collections::BTreeSet, io::Read};
 
 use serde::Serialize;
 use tokio::time::Instant;
@@ -192,11 +192,19 @@ fn write_value(entry: &Entry, output: Output, base64: bool) -> std::io::Result<(
 }
 
 async fn watch(client: &Client, output: Output, query: &WatchQuery) -> Result<(), CliError> {
-    let names = names(client, output).await?;
+    let mut node_names = names(client, output).await?;
+    let mut looked_up = BTreeSet::new();
     let mut watch = client.watch(query).await?;
     while let Some(event) = watch.next().await {
         let event = event?;
         let received_ms = clock::wall().0;
+        if let WatchEvent::Entry(Entry { owner, .. }) | WatchEvent::Change(Change { owner, .. }) =
+            &event
+            && !node_names.contains(*owner)
+            && looked_up.insert(*owner)
+        {
+            node_names = names(client, output).await?;
+        }
         let suffix = match &event {
             WatchEvent::Change(change) => show_times(change, received_ms),
             WatchEvent::State { sync: Some(_), .. } if !output.is_json() => {
@@ -216,8 +224,8 @@ async fn watch(client: &Client, output: Output, query: &WatchQuery) -> Result<()
             event,
         };
         output.each(&received, |received| match suffix.is_empty() {
-            true => show_event(&received.event, &names),
-            false => show_event(&received.event, &names) + &Tone::Faint.paint(&suffix),
+            true => show_event(&received.event, &node_names),
+            false => show_event(&received.event, &node_names) + &Tone::Faint.paint(&suffix),
         })?;
     }
     Err(anyhow::anyhow!("the daemon ended the watch").into())

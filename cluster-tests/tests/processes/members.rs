@@ -248,6 +248,21 @@ async fn first_list_after_a_restart_has_the_labels_of_all_live_members() -> anyh
     cluster.end().await
 }
 
+#[tokio::test]
+async fn table_watch_names_an_owner_that_has_joined_later() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    cluster.create_network(0, "app").await?;
+    let mut watch = Following::of(&cluster[0], &["table", "watch", "app", "t"])?;
+    watch.until(|line| line.contains("synced")).await?;
+
+    cluster.join().await?;
+    cluster[1].run_line("table put app t k v").await?.done()?;
+
+    let created = watch.until(|line| line.contains("created")).await?;
+    assert!(created.contains("(n2)"), "{created}");
+    cluster.end().await
+}
+
 /// Checks the history of `victim`, which was killed and has returned.
 async fn check_history(cluster: &Cluster, victim: NodeId) -> anyhow::Result<()> {
     let shown = cluster[0].run(&["debug", "member", "n3", "--json"]).await?;
