@@ -5,7 +5,10 @@ use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, inside};
 use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use weft::api::http::types::{SyncState, WatchEvent, WatchQuery};
+use weft::api::{
+    client::ClientError,
+    http::types::{Code, SyncState, WatchEvent, WatchQuery},
+};
 
 use crate::{WEFT, released::until_entries, tables::request};
 
@@ -273,6 +276,47 @@ async fn entry_that_was_deleted_in_a_partition_does_not_appear_after_it() -> any
     loop {
         if let WatchEvent::Change(first) = watch.next().await.context("the watch has ended")?? {
             assert_eq!(first.key, "kept".into());
+            return cluster.end().await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn returning_member_delays_no_get_or_put_of_another_key() -> anyhow::Result<()> {
+    let underlay = Underlay::create(2)?;
+    let host = underlay.host(0).path();
+    let cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 2).await?;
+    cluster.create_network(0, "app").await?;
+    let [healthy, returning] = [0, 1].map(|at| cluster[at].client());
+    healthy.put("app", "t", &"own".into(), "1".into()).await?;
+    let put = cluster[1].run_line("table put app t other 1 --wait");
+    put.await?.done()?;
+    cluster.underlay()?.plug(1, false)?;
+    cluster.until_members(1).await?;
+    // Without streams this value cannot be fetched, so the log stays hidden up to its limit.
+    let large = "v".repeat(4_000);
+    returning
+        .put("app", "t", &"other".into(), large.as_str().into())
+        .await?;
+    inside(&host, &["nft", NO_STREAMS])?;
+    let query = WatchQuery {
+        network: "app".to_owned(),
+        ..WatchQuery::default()
+    };
+    let mut watch = healthy.watch(&query).await?;
+    watch.next().await.context("the watch has ended")??;
+
+    cluster.underlay()?.plug(1, true)?;
+    cluster.until_members(2).await?;
+    healthy.entry("app", "t", &"own".into()).await?;
+    let taken = healthy.put("app", "t", &"other".into(), "2".into()).await;
+    healthy.put("app", "t", &"own".into(), "2".into()).await?;
+
+    assert!(matches!(taken, Err(ClientError::Refused(failure)) if failure.code == Code::NotOwner));
+    loop {
+        if let WatchEvent::Change(first) = watch.next().await.context("the watch has ended")?? {
+            assert_eq!(first.key, "own".into());
             return cluster.end().await;
         }
     }
