@@ -24,6 +24,9 @@ use crate::core::{
     wire::keyring::Keyring,
 };
 
+/// Interval at which a request checks a state of the node for which it waits.
+const CHECK_EVERY: Duration = Duration::from_millis(5);
+
 /// A function that the loop calls with the node.
 pub(super) type Task = Box<dyn FnOnce(&mut Node, Now) + Send>;
 
@@ -169,13 +172,23 @@ impl Handle {
         entries: Vec<TableEntry>,
         mode: PutMode,
     ) -> Result<Hlc, PutError> {
-        let prepared = self.ask(move |node, now| {
-            entries.iter().try_fold(Hlc::default(), |latest, entry| {
-                let written = node.prepare_put(now, (network, &entry.table, &entry.key), mode);
-                written.map(|written| written.max(latest))
-            })
-        });
-        Ok(prepared.await??)
+        let entries = Arc::new(entries);
+        loop {
+            let entries = entries.clone();
+            let prepared = self.ask(move |node, now| {
+                if node.poll_clock_comparison(now) {
+                    return None;
+                }
+                Some(entries.iter().try_fold(Hlc::default(), |latest, entry| {
+                    let written = node.prepare_put(now, (network, &entry.table, &entry.key), mode);
+                    written.map(|written| written.max(latest))
+                }))
+            });
+            match prepared.await? {
+                Some(written) => return Ok(written?),
+                None => tokio::time::sleep(CHECK_EVERY).await,
+            }
+        }
     }
 
     /// As [`Self::put_all`], for entries that are stored with their timestamps. A later entry of another node hides one, but does not
@@ -351,7 +364,6 @@ impl Handle {
     /// database limits that time for each member.
     #[doc(hidden)]
     pub async fn until_caught_up(&self, network: Option<NetworkId>) -> Result<(), Stopped> {
-        const CHECK_EVERY: Duration = Duration::from_millis(5);
         let mut called = None;
         loop {
             let pending = self.ask(move |node, now| {

@@ -16,6 +16,10 @@ const VALID_FOR: Duration = Duration::from_mins(5);
 const EXCHANGE_EVERY: Duration = Duration::from_secs(15);
 /// Number of exchanges without that delay, after the start and after a step of the clock.
 const FIRST_EXCHANGES: u8 = 5;
+/// Number of members that are asked at once if a write cannot wait for the probes.
+pub(super) const ASKED_FOR_WRITE: usize = 4;
+/// How long writes wait for their answers. Without a majority, they then use this node's clock.
+const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 /// A change of the wall clock that the monotonic clock does not show is a step above this.
 const STEP_MIN: u64 = 1_000;
 /// Clocks agree up to this difference, in milliseconds. Half of the difference that release 0.1.0 tolerates.
@@ -43,6 +47,8 @@ pub(super) struct ClockOffsets {
     last: Option<Now>,
     next_exchange: Instant,
     first_exchanges: u8,
+    /// When the members were asked for a write, since the start or the last step of the clock.
+    asked_at: Option<Instant>,
 }
 
 impl ClockOffsets {
@@ -55,6 +61,7 @@ impl ClockOffsets {
         });
         if !is_steady {
             self.measured.clear();
+            self.asked_at = None;
             self.first_exchanges = FIRST_EXCHANGES;
             self.next_exchange = now.instant;
         }
@@ -71,6 +78,21 @@ impl ClockOffsets {
             None => self.next_exchange = now.instant + EXCHANGE_EVERY,
         }
         Some(encode(now.wall, true))
+    }
+
+    /// Returns a record for several members, if a write needs the time of the majority and that is still unknown.
+    pub(super) fn poll_exchange_for_write(&mut self, now: Now) -> Option<Vec<u8>> {
+        if self.asked_at.is_some() || self.compare().offset.is_some() {
+            return None;
+        }
+        self.asked_at = Some(now.instant);
+        Some(encode(now.wall, true))
+    }
+
+    /// Returns whether the answers to that record may still give a majority.
+    pub(super) fn awaits_answers(&self, now: Instant) -> bool {
+        self.asked_at.is_some_and(|at| now < at + ANSWERED_WITHIN)
+            && self.compare().offset.is_none()
     }
 
     /// Handles the time of a member. Returns the record to answer with, if the member wants one.

@@ -33,7 +33,9 @@ pub use propagation::PropagationDelays;
 pub use udp_paths::BlockedUdp;
 
 use self::{
-    backlog::Backlog, clock_offsets::ClockOffsets, member_list::MemberListRequests,
+    backlog::Backlog,
+    clock_offsets::{ASKED_FOR_WRITE, ClockOffsets},
+    member_list::MemberListRequests,
     udp_paths::UdpPaths,
 };
 use super::{
@@ -681,6 +683,24 @@ impl Node {
     /// Compares the wall clock of this node with those of other members.
     pub fn compare_clocks(&self) -> ClockComparison {
         self.clocks.compare()
+    }
+
+    /// Returns whether a write should wait, because this node has just started or its clock was set, and it lacks the time of the
+    /// majority. The first call requests that time. An entry keeps its timestamp, so a wrong one would last.
+    #[doc(hidden)]
+    pub fn poll_clock_comparison(&mut self, now: Now) -> bool {
+        if self.clocks.handle_time(now) {
+            self.update_clock_offset();
+        }
+        let members: Vec<NodeId> = self.membership.alive().take(ASKED_FOR_WRITE).collect();
+        if !members.is_empty()
+            && let Some(time) = self.clocks.poll_exchange_for_write(now)
+        {
+            for member in members {
+                self.send_record(member, RecordKind::CLOCK, time.clone());
+            }
+        }
+        self.clocks.awaits_answers(now.instant)
     }
 
     /// Uses the time of the majority for timestamps if this node's clock is wrong.

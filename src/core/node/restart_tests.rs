@@ -1,4 +1,4 @@
-//! Two nodes of which one restarts: replayed datagrams, and the times of entries.
+//! Nodes that start or restart: replayed datagrams, and the times of entries.
 
 use std::{ops::Range, time::Duration};
 
@@ -66,6 +66,49 @@ fn time_in_the_future_is_replaced_for_a_peer_that_rejects_it() {
 
         assert!(written(&writer) < FUTURE, "version {newest}");
     }
+}
+
+#[test]
+fn first_write_with_a_wrong_clock_waits_for_the_time_of_the_majority() {
+    let wrong = Now {
+        wall: FUTURE.wall(),
+        ..at(0)
+    };
+    let mut started = node(1, 1);
+    started.apply_members(wrong, vec![member(2, 1), member(3, 1)]);
+    started.attach(wrong, APP).unwrap();
+    let mut peers = [node(2, 1), node(3, 1)];
+    for peer in &mut peers {
+        peer.apply_members(at(0), vec![member(1, 1)]);
+    }
+
+    assert!(started.poll_clock_comparison(wrong));
+    while let Some(sent) = started.poll_transmit() {
+        let peer = &mut peers[usize::from(sent.to == member(3, 1).identity.addr)];
+        peer.handle_datagram(at(0), &sent.datagram).unwrap();
+    }
+    for peer in &mut peers {
+        while let Some(sent) = peer.poll_transmit() {
+            started.handle_datagram(wrong, &sent.datagram).unwrap();
+        }
+    }
+
+    assert!(!started.poll_clock_comparison(wrong));
+    let table = TableName::new("t").unwrap();
+    let address = (APP, &table, &Key::new(&b"k"[..]).unwrap());
+    let written = started.prepare_put(wrong, address, netdb::PutMode::Create);
+    assert_eq!(written.unwrap().wall(), at(0).wall);
+}
+
+#[test]
+fn write_waits_only_once_for_members_that_do_not_answer() {
+    let mut started = node(1, 1);
+    assert!(!started.poll_clock_comparison(at(0)));
+
+    started.apply_members(at(0), vec![member(2, 1)]);
+
+    let waits = [0, 499, 500, 600].map(|ms| started.poll_clock_comparison(at(ms)));
+    assert_eq!(waits, [true, true, false, false]);
 }
 
 fn with_entry_from_the_future() -> Node {
