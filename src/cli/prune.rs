@@ -10,7 +10,7 @@ use weft_api::{
         types::{Code, Failure, SyncState},
     },
 };
-use weft_core::model::Name;
+use weft_core::{model::Name, tables::is_reserved};
 
 use super::{error::CliError, output::Output};
 
@@ -20,13 +20,13 @@ const SYNCED_WITHIN: Duration = Duration::from_secs(5);
 /// Result of the command.
 #[derive(Serialize)]
 struct PrunedNetworks {
-    /// The networks without endpoints.
+    /// The networks that are not in use.
     unused: Vec<Name>,
     /// Whether they were removed.
     removed: bool,
 }
 
-/// Removes the networks without endpoints. Removes none if this node may not see all endpoints.
+/// Removes the networks without endpoints, services and entries of users. Removes none if this node may not see all of them.
 pub(super) async fn prune(client: &Client, output: Output, dry_run: bool) -> Result<(), CliError> {
     let not_ready = |message: String| Err(Failure::new(Code::NotReady, message).into());
     if !client.confirm(SYNCED_WITHIN).await?.is_confirmed() {
@@ -67,7 +67,10 @@ pub(super) async fn prune(client: &Client, output: Output, dry_run: bool) -> Res
                 network.name
             ));
         }
-        unused.push(network.name);
+        let tables = client.tables(network.name.as_str()).await?;
+        if tables.iter().all(|table| is_reserved(&table.name)) {
+            unused.push(network.name);
+        }
     }
     if !dry_run {
         for name in &unused {
@@ -84,7 +87,7 @@ pub(super) async fn prune(client: &Client, output: Output, dry_run: bool) -> Res
 
 fn show(pruned: &PrunedNetworks) -> String {
     if pruned.unused.is_empty() {
-        return "all networks have endpoints".to_owned();
+        return "all networks have endpoints, services or table entries".to_owned();
     }
     let what = if pruned.removed {
         "removed"

@@ -269,6 +269,19 @@ async fn writer_can_demand_a_number_of_nodes() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn prune_keeps_a_network_with_entries() -> anyhow::Result<()> {
+    let cluster = with_network(2).await?;
+    cluster.create_network(0, "empty").await?;
+    succeed(&cluster[1], "table put app t k v --wait").await?;
+
+    let pruned = cluster[0].run_line("network prune").await?;
+
+    assert_eq!(pruned.done()?.trim(), "network empty removed");
+    assert_eq!(first_read(&cluster[0], "k").await?.value, "v".into());
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn mode_and_prefix_in_a_query_take_effect() -> anyhow::Result<()> {
     let cluster = with_network(1).await?;
     let node = &cluster[0];

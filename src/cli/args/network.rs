@@ -158,7 +158,7 @@ Examples:
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
-    /// Remove all networks that have no endpoints on any node, and no services
+    /// Remove all networks that have no endpoints on any node, no services and no table entries
     #[command(after_help = "\
 A stopped container has no endpoint, so its network is removed, too. All members must be up, because the endpoints of the others \
 are not visible.
