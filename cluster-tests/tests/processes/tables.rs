@@ -293,6 +293,8 @@ async fn mode_and_prefix_in_a_query_take_effect() -> anyhow::Result<()> {
         ("key=a&mode=create", value, 409),
         ("key=a&mode=create", r#"{"value":"v","mode":"update"}"#, 400),
         ("key=a&mode=other", value, 400),
+        ("key=%FF", value, 400),
+        ("key=%EF%BF%BD&other=%FF", value, 204),
         ("key=Yg%3D%3D&encoding=base64&nocache=1", value, 204),
     ] {
         let response = request(node, &format!("PUT {TABLE}/entries?{query}"), body).await?;

@@ -1,4 +1,4 @@
-//! Refuses a parameter that the API knows, in a place where it would have no effect. Other unknown names are not checked here.
+//! Refuses a parameter that the API knows, in a place where it would have no effect, or with invalid text. Other unknown names are not checked here.
 //!
 //! The names come from the types of the handlers' arguments.
 
@@ -13,6 +13,7 @@ use axum::{
     middleware::Next,
     response::Response,
 };
+use percent_encoding::percent_decode_str;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -52,6 +53,20 @@ impl ParameterNames {
         let message = format!("this route does not support `{name}` in the {place}; {remedy}");
         Err(Failure::new(Code::BadRequest, message))
     }
+
+    /// Fails if a parameter of this route is not UTF-8. Its extractor would replace the invalid bytes, so different keys would be equal.
+    fn refuse_invalid_text(&self, query: &str) -> Result<(), Failure> {
+        for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            let is_own = self.query.iter().any(|own| own == name);
+            if is_own && percent_decode_str(value).decode_utf8().is_err() {
+                let message = format!(
+                    "`{name}` is not UTF-8; a binary key or prefix needs `encoding=base64`"
+                );
+                return Err(Failure::new(Code::BadRequest, message));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns the names of the fields of a struct.
@@ -74,6 +89,7 @@ pub(super) async fn check(
     for (name, _) in query.iter().filter(|(name, _)| !own.query.contains(name)) {
         own.refuse_known(name, "query")?;
     }
+    own.refuse_invalid_text(request.uri().query().unwrap_or_default())?;
     if request.body().is_end_stream() || own.body.is_some() {
         return Ok(next.run(request).await);
     }
