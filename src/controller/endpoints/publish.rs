@@ -282,7 +282,7 @@ impl EntryPublisher {
         Ok(all)
     }
 
-    /// Returns the newest entry that the joined endpoints of this node have for a key which they may share.
+    /// Returns the newest entry that the joined endpoints and the users of this node have for a key which they may share.
     async fn newest_stored(
         &self,
         place: &Place,
@@ -291,6 +291,11 @@ impl EntryPublisher {
         if !may_share_keys(&table) {
             return Ok(None);
         }
+        let of_user = self
+            .store
+            .access(move |store| store.timed_entry(network, &table, &key));
+        let mut timed = Vec::from_iter(of_user.await?);
+        let (_, table, key) = place.clone();
         let found = self.store.query_endpoints(move |own| {
             let joined = own.of_network(network).filter(|endpoint| endpoint.joined);
             let found = joined.filter_map(|endpoint| {
@@ -300,7 +305,6 @@ impl EntryPublisher {
             });
             found.collect::<Vec<_>>()
         });
-        let mut timed = Vec::new();
         for (endpoint, entry) in found.await? {
             let written = self.times(&endpoint).await?.of(&entry);
             timed.push((entry, written));
@@ -308,7 +312,7 @@ impl EntryPublisher {
         Ok(timed.into_iter().max_by_key(|(_, written)| *written))
     }
 
-    /// Removes an entry, or replaces it by that of another endpoint with the same key. Returns `false` if it must be retried.
+    /// Removes an entry, or replaces it by another stored one with the same key. Returns `false` if it must be retried.
     async fn remove(&self, place: &Place) -> bool {
         let replaced = match self.newest_stored(place).await {
             Ok(None) => return remove_entry(&self.handle, place).await,

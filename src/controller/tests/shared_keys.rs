@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use tempfile::{TempDir, tempdir};
-use weft_core::model::TableName;
+use weft_core::{
+    model::{TableEntry, TableName, Value},
+    netdb::PutMode,
+};
 
 use super::{
     cluster::{Node, Spy, TestCluster, key},
@@ -66,6 +69,39 @@ async fn last_join_wins_among_the_endpoints_of_one_node() {
             .unwrap();
         assert_eq!(winner(&node).await, expected);
     }
+}
+
+#[tokio::test]
+async fn entry_of_a_user_returns_when_an_endpoint_with_its_key_leaves() {
+    let mut cluster = TestCluster::new();
+    let disk = tempdir().unwrap();
+    let spy = Spy {
+        table: "routes",
+        shared: Some("joined"),
+        ..Spy::new().0
+    };
+    let node = cluster.start(1, &disk, spy).await;
+    cluster.network("app", &[&node]).await;
+    let tables = &node.controller.tables;
+    let entry = TableEntry {
+        table: TableName::new("routes").unwrap(),
+        key: key("shared"),
+        value: Value::new("of the user").unwrap(),
+    };
+    let shown = async || {
+        let found = tables.get("app", entry.table.clone(), entry.key.clone());
+        found.await.unwrap().value
+    };
+    tables
+        .put("app", entry.clone(), PutMode::Create)
+        .await
+        .unwrap();
+    join(&node, "web").await;
+    assert_eq!(shown().await.as_bytes(), b"web joined");
+
+    node.controller.endpoints.leave("app", "web").await.unwrap();
+
+    assert_eq!(shown().await, entry.value);
 }
 
 async fn start(cluster: &mut TestCluster, number: u64, disk: &TempDir, text: &'static str) -> Node {
