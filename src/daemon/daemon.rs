@@ -30,7 +30,11 @@ use weft_containers::docker::{
 };
 use weft_controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams};
 use weft_core::{
-    membership::MemberStatus, model::Hlc, netdb, node, services::ports::PortRanges, tables::NODES,
+    membership::MemberStatus,
+    model::{Boot, Hlc},
+    netdb, node,
+    services::ports::PortRanges,
+    tables::NODES,
     wire::renewal::CertificateStatus,
 };
 use weft_dataplane::Kernel;
@@ -178,7 +182,9 @@ impl Daemon {
             checked = duplicate_id::reject(&dialer, &advertised, &others) => checked,
             never = known_members::close_connections(&sockets.tcp) => match never {},
         };
-        let is_settled = !has_others || matches!(checked, Ok(true));
+        let known = checked.as_ref().ok().and_then(Option::as_ref);
+        let is_settled = !has_others || known.is_some();
+        let known_boot = known.and_then(|known| known.boot);
         let was_removed = store.removed_nodes()?.contains(&member.identity.node);
         if let Some(error) = checked
             .err()
@@ -192,6 +198,7 @@ impl Daemon {
             (&member, advertised.address),
             &tls,
             &store,
+            known_boot,
             config,
             gossip,
             progress,
@@ -700,12 +707,16 @@ async fn node_config(
     (member, addr): (&LocalMember, SocketAddr),
     tls: &Tls,
     store: &Store,
+    known_boot: Option<Boot>,
     config: &Config,
     gossip: &netdb::GossipSettings,
     progress: &StartProgress,
 ) -> Result<node::NodeConfig, DaemonError> {
     let counted = store.clone();
-    let started = disk_space::wait_for(progress, move || counted.start(clock::wall().0 / 1_000));
+    // After a rollback of the disk, the other members may know a later start than the file and the clock.
+    let after_known = known_boot.map_or(0, |boot| u64::from(boot.0) + 1);
+    let lowest_boot = after_known.max(clock::wall().0 / 1_000);
+    let started = disk_space::wait_for(progress, move || counted.start(lowest_boot));
     let (generation, boot) = started.await?;
     let netdb = gossip.apply(match config.profile {
         Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),

@@ -19,7 +19,10 @@ use tokio::{
 };
 use weft_api::http::types::{Code, Failure};
 use weft_controller::{Faults, ask_for_containers, is_removal_error};
-use weft_core::{model::NodeId, node::decode_member_list};
+use weft_core::{
+    model::{Boot, NodeId},
+    node::decode_member_list,
+};
 use weft_transport::{
     RetryLog,
     host_address::is_own,
@@ -49,21 +52,27 @@ pub(super) struct PendingCheck {
     file: PathBuf,
 }
 
-/// Returns an error if the cluster has removed this node, or if another daemon runs with the same node id. Otherwise returns whether
-/// one of `others` has answered.
+/// What the members have answered about this node.
+pub(super) struct KnownIdentity {
+    /// Its highest boot number that one of them knows; `None` if none lists it.
+    pub(super) boot: Option<Boot>,
+}
+
+/// Returns an error if the cluster has removed this node, or if another daemon runs with the same node id. Returns `None` if none of
+/// `others` has answered.
 ///
 /// Such a daemon is searched at the last address of this data directory, and at the address that other members report.
 pub(super) async fn reject(
     dialer: &Dialer,
     advertised: &Advertised,
     others: &[(NodeId, SocketAddr)],
-) -> Result<bool, DaemonError> {
+) -> Result<Option<KnownIdentity>, DaemonError> {
     let node = dialer.tls().node();
-    let address_in = |reply: &[u8]| {
+    let identity_in = |reply: &[u8]| {
         let mut members = decode_member_list(reply).unwrap_or_default().into_iter();
         members
             .find(|member| member.identity.node == node)
-            .map(|member| member.identity.addr)
+            .map(|member| member.identity)
     };
     // Nodes that start together ask different members.
     let others = others.iter().filter(|(other, _)| *other != node);
@@ -72,7 +81,7 @@ pub(super) async fn reject(
         higher.into_iter().chain(lower).take(ASKED_MAX).collect();
     let asked = members.iter().map(
         async |&(other, addr)| match ask(dialer, other, addr).await {
-            Ok(reply) => Ok(Some(address_in(&reply))),
+            Ok(reply) => Ok(Some(identity_in(&reply))),
             Err(error) if is_removal_error(&error) => Err(removed()),
             Err(_no_answer) => Ok(None),
         },
@@ -80,14 +89,17 @@ pub(super) async fn reject(
     // NAT may lead a former address to this daemon.
     let answer = async |addr| {
         let reply = ask(dialer, node, addr).await.ok()?;
-        (address_in(&reply) != Some(advertised.address)).then_some(addr)
+        let address = identity_in(&reply).map(|identity| identity.addr);
+        (address != Some(advertised.address)).then_some(addr)
     };
     let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_daemon(*addr);
     let at_former = join_all(advertised.former.filter(elsewhere).map(answer));
     let (reported, at_former) = tokio::join!(join_all(asked.collect::<Vec<_>>()), at_former);
     let reported: Vec<_> = reported.into_iter().collect::<Result<_, DaemonError>>()?;
     let is_answered = reported.iter().any(Option::is_some);
-    let reported: BTreeSet<SocketAddr> = reported.into_iter().flatten().flatten().collect();
+    let identities = reported.iter().flatten().flatten();
+    let boot = identities.clone().map(|identity| identity.boot).max();
+    let reported: BTreeSet<SocketAddr> = identities.map(|identity| identity.addr).collect();
     let is_foreign = |addr: &SocketAddr| elsewhere(addr) && !is_own(addr.ip());
     let left = reported
         .iter()
@@ -102,7 +114,7 @@ pub(super) async fn reject(
         if let Some(left) = left.filter(|_| is_answered && !advertised.may_be_translated()) {
             reject_if_containers_run(dialer, &members, left).await?;
         }
-        return Ok(is_answered);
+        return Ok(is_answered.then_some(KnownIdentity { boot }));
     };
     let message = format!(
         "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty --data-dir"
@@ -188,7 +200,7 @@ impl PendingCheck {
                 .nodes_in_reach(&log, turn)
                 .await
                 .map_err(anyhow::Error::from)?;
-            if !found.is_empty() && reject(&dialer, &search.advertised, &found).await? {
+            if !found.is_empty() && reject(&dialer, &search.advertised, &found).await?.is_some() {
                 break;
             }
             sleep(SEARCH_EVERY).await;

@@ -8,10 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, CommandOutput, Node, Observation, until};
+use cluster_tests::cluster::{Cluster, CommandOutput, FakeClock, Node, Observation, until};
 use weft::{core::overlay::is_encrypted, store::FILE_NAME};
 
-use crate::WEFT;
+use crate::{WEFT, released::until_entries};
 
 #[tokio::test]
 async fn second_host_repeats_the_encryption_and_drops_a_lost_network() -> anyhow::Result<()> {
@@ -210,6 +210,32 @@ async fn rolled_back_voters_stop_deciding_until_they_are_recovered() -> anyhow::
     }
     until_healthy(&cluster).await?;
     cluster.create_network(3, "new").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs faketime"]
+async fn node_returns_from_a_snapshot_older_than_a_start_with_a_wrong_clock() -> anyhow::Result<()>
+{
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    cluster.create_network(0, "app").await?;
+    let copy = copy_data(&mut cluster, &[1]).await?;
+    cluster[1].stop().await?;
+    let clock = FakeClock::install(&mut cluster[1])?;
+    clock.set(3_600)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    let put = cluster[1].run_line("table put app t k lost --wait --min-nodes 1");
+    put.await?.done()?;
+    cluster[1].stop().await?;
+
+    clock.set(0)?;
+    fs::write(cluster[1].data_dir().join(FILE_NAME), fs::read(&copy[0])?)?;
+    cluster[1].start()?;
+
+    cluster[1].until_ready().await?;
+    cluster[1].run_line("table put app t k new").await?.done()?;
+    until_entries(&cluster, "app", "t", &["k=new"]).await?;
     cluster.end().await
 }
 

@@ -162,7 +162,7 @@ pub struct Boot(pub u32);
 
 impl Boot {
     /// Returns the number after `last`, at least the Unix time in seconds, so that it also increases after a restore from a
-    /// backup. That requires a clock that has passed the number of the last start: a restore within the same second repeats it.
+    /// backup. That requires a clock that has passed the number of the last start, or a member that reports that number.
     pub fn after(last: Self, unix_seconds: u64) -> Self {
         let seconds = u32::try_from(unix_seconds).unwrap_or(u32::MAX);
         Self(last.0.saturating_add(1).max(seconds))
