@@ -12,7 +12,7 @@ use weft_core::{
 use weft_transport::{Handle, Watcher};
 
 use super::{
-    Applied, Context, ControllerError, Dependencies, TableSummary,
+    Applied, Context, ControllerError, Dependencies, Setup, TableSummary,
     context::{
         local_store::LocalStore,
         network_locks::NetworkLocks,
@@ -207,23 +207,26 @@ impl NetworkTables {
         Ok(network)
     }
 
-    /// Finds a network, and waits for its driver: only then are its reserved tables known. Without the list of networks no driver is
-    /// set up, so only a key that has passed that check before can be written.
+    /// Finds a network, and waits for its driver: only then are its reserved tables known. A stored key has passed that check, so it
+    /// can also be written while the plugin fails, or without the list of networks.
     async fn writable_network(
         &self,
         wanted: &str,
         entry: &TableEntry,
     ) -> Result<NetworkRecord, ControllerError> {
-        if !self.context.has_network_list().await? {
-            let record = self.context.network_or_stored(wanted).await?;
-            let network = record.id;
-            let entry = entry.clone();
-            let stored = self
-                .store
-                .access(move |store| store.timed_entry(network, &entry.table, &entry.key));
-            if stored.await?.is_some() && !self.context.has_network_list().await? {
-                return Ok(record);
-            }
+        let record = self.context.network_or_stored(wanted).await?;
+        if self.context.setup(record.id) == Setup::Ready {
+            return Ok(record);
+        }
+        let network = record.clone();
+        let entry = entry.clone();
+        let is_stored = self.store.access(move |store| {
+            let bound = store.bound_network(network.id)?;
+            let stored = store.timed_entry(network.id, &entry.table, &entry.key)?;
+            Ok(stored.is_some() && bound.is_some_and(|bound| bound.is_same(&network)))
+        });
+        if is_stored.await? {
+            return Ok(record);
         }
         self.context.ready_network(wanted).await
     }

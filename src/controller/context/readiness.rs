@@ -67,7 +67,7 @@ impl Context {
         }
     }
 
-    pub(crate) async fn has_network_list(&self) -> Result<bool, Stopped> {
+    async fn has_network_list(&self) -> Result<bool, Stopped> {
         Ok(self.handle.cluster_log_position().await? > 0)
     }
 

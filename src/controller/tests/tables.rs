@@ -84,6 +84,38 @@ async fn driver_follows_tables_of_the_cluster_scope() {
 }
 
 #[tokio::test]
+async fn stored_key_can_be_written_while_the_driver_does_not_answer() {
+    let mut cluster = TestCluster::new();
+    let disk = tempdir().unwrap();
+    let entry = |value: &str| TableEntry {
+        table: TableName::new("t").unwrap(),
+        key: key("k"),
+        value: Value::new(value.as_bytes()).unwrap(),
+    };
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.network("app", &[&node]).await;
+    let put = node
+        .controller
+        .tables
+        .put("app", entry("old"), PutMode::Create);
+    put.await.unwrap();
+    node.stop().await;
+    let (spy, _receiver) = Spy::new();
+    let _paused = spy.creation.clone().lock_owned().await;
+    let node = cluster.start(1, &disk, spy).await;
+    cluster.publish(&[&node]).await;
+
+    let tables = &node.controller.tables;
+    tables
+        .put("app", entry("new"), PutMode::Update)
+        .await
+        .unwrap();
+
+    let TableEntry { table, key, value } = entry("new");
+    assert_eq!(tables.get("app", table, key).await.unwrap().value, value);
+}
+
+#[tokio::test]
 async fn live_member_that_has_not_attached_lacks_the_changes() {
     let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
