@@ -98,7 +98,7 @@ async fn applied(
     let (applied, confirmed) = tables.applied(&network, limit, min_nodes).await?;
     if confirmed < min_nodes && !weft_dataplane::defects::is_active("ignore-min-nodes") {
         let message = format!(
-            "the change is made, but after {limit:?} only {confirmed} of the required {min_nodes} other nodes have confirmed it; `weft members` shows which are alive"
+            "after {limit:?} only {confirmed} of the required {min_nodes} other nodes have confirmed the changes of this node, which are not undone; `weft members` shows which nodes are alive"
         );
         return Err(Failure::new(Code::TimedOut, message));
     }
