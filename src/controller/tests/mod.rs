@@ -298,6 +298,11 @@ async fn failed_removal_is_retried_until_the_entry_is_gone() {
         .put("app", entry.clone(), PutMode::Create);
     put.await.unwrap();
 
+    // A removal begins on disk.
+    let store = &a.controller.parts.store;
+    store
+        .remove_entry(network.id, &entry.table, &entry.key)
+        .unwrap();
     let place = (network.id, entry.table, entry.key);
     a.controller.context.removals().add([place]);
 
