@@ -300,6 +300,9 @@ async fn returning_member_delays_no_get_or_put_of_another_key() -> anyhow::Resul
         .put("app", "t", &"other".into(), large.as_str().into())
         .await?;
     inside(&host, &["nft", NO_STREAMS])?;
+    // A connection can outlast the short partition.
+    let of_open_ones = "add rule inet no_streams in iif != lo meta l4proto tcp drop";
+    inside(&host, &["nft", of_open_ones])?;
     let query = WatchQuery {
         network: "app".to_owned(),
         ..WatchQuery::default()
@@ -316,13 +319,13 @@ async fn returning_member_delays_no_get_or_put_of_another_key() -> anyhow::Resul
     assert!(matches!(taken, Err(ClientError::Refused(failure)) if failure.code == Code::NotOwner));
     loop {
         if let WatchEvent::Change(first) = watch.next().await.context("the watch has ended")?? {
-            assert_eq!(first.key, "own".into());
+            assert_eq!(first.key, "own".into(), "{first:?}");
             return cluster.end().await;
         }
     }
 }
 
-/// nftables rules that reset all incoming and outgoing TCP connections of a host.
+/// nftables rules that reset all new incoming and outgoing TCP connections of a host.
 const NO_STREAMS: &str = "add table inet no_streams; \
     add chain inet no_streams in { type filter hook input priority 0; }; \
     add chain inet no_streams out { type filter hook output priority 0; }; \
