@@ -23,7 +23,7 @@ use tokio::{
     process::Command,
     sync::{Notify, mpsc},
     task::JoinSet,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use weft_core::model::NetworkId;
 
@@ -34,6 +34,9 @@ use crate::{
 
 /// Time limit for each answer of a process. Then it counts as hung, and is killed with its connections.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Time limit for a killed process to end, and the interval of the check.
+const ENDS_WITHIN: Duration = Duration::from_secs(2);
+const CHECK_EVERY: Duration = Duration::from_millis(5);
 /// This path also works after an upgrade has replaced the program's file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
@@ -153,7 +156,7 @@ impl ProcessPlace {
         let pid = pid.filter(|pid| *pid > 0).map(Pid::from_raw);
         let greeted = within_limit(GreetedProcess::read(stream, pid)).await;
         if greeted.as_ref().is_err_and(is_hung) {
-            kill_process(pid);
+            kill_process(pid).await;
         }
         greeted.ok()
     }
@@ -213,7 +216,7 @@ impl GreetedProcess {
             self.reader.next::<PortsReport>(&self.stream).await
         };
         if within_limit(closed).await.as_ref().is_err_and(is_hung) {
-            kill_process(self.pid);
+            kill_process(self.pid).await;
         }
     }
 }
@@ -228,7 +231,7 @@ impl PortsProcess {
         let sent = within_limit(protocol::send(&self.stream, request, socket)).await;
         match (sent, self.reports.try_recv()) {
             (_, Ok(report)) => Err(failure(report?)),
-            (sent, Err(_none)) => self.kill_if_hung(sent),
+            (sent, Err(_none)) => self.kill_if_hung(sent).await,
         }
     }
 
@@ -248,7 +251,7 @@ impl PortsProcess {
             sent
         });
         let answered = answered.await;
-        self.kill_if_hung(answered)
+        self.kill_if_hung(answered).await
     }
 
     fn new(greeted: GreetedProcess, ended: &Arc<Notify>) -> Self {
@@ -269,9 +272,9 @@ impl PortsProcess {
         }
     }
 
-    fn kill_if_hung(&self, result: io::Result<()>) -> io::Result<()> {
+    async fn kill_if_hung(&self, result: io::Result<()>) -> io::Result<()> {
         if result.as_ref().is_err_and(is_hung) {
-            kill_process(self.pid);
+            kill_process(self.pid).await;
         }
         result
     }
@@ -317,9 +320,23 @@ fn is_hung(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::TimedOut
 }
 
-fn kill_process(pid: Option<Pid>) {
-    if let Some(pid) = pid {
-        // It may have ended.
-        let _ = kill(pid, Signal::SIGKILL);
-    }
+/// Kills a process, and waits until the kernel has closed its sockets.
+async fn kill_process(pid: Option<Pid>) {
+    let Some(pid) = pid else {
+        return;
+    };
+    // It may have ended.
+    let _ = kill(pid, Signal::SIGKILL);
+    let ended = async {
+        while is_running(pid) {
+            sleep(CHECK_EVERY).await;
+        }
+    };
+    // A process that is blocked in the kernel must not block the ports of other networks.
+    let _ = timeout(ENDS_WITHIN, ended).await;
+}
+
+fn is_running(pid: Pid) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|status| !status.contains("State:\tZ"))
 }

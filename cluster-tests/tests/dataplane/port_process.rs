@@ -135,6 +135,25 @@ async fn process_is_replaced_after_a_fault_and_exists_only_with_a_port() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and ip"]
+async fn removal_of_a_service_waits_until_a_frozen_process_has_released_its_port()
+-> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    for at in [0, 1] {
+        kill(ports_process(&cluster, at).await?, Signal::SIGSTOP)?;
+    }
+
+    weft(&cluster[0], "service rm app web").await?;
+
+    for at in [0, 1] {
+        serve(cluster.underlay()?.host(at), "program", 8080)?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip and nft"]
 async fn ports_continue_while_their_host_joins_and_leaves() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;

@@ -198,8 +198,14 @@ impl Hosts {
     }
 
     /// Returns whether the host has an interface or a port in a network, or should have one.
-    pub(super) fn is_used(&self) -> bool {
+    fn is_used(&self) -> bool {
         !self.guard.interfaces.borrow().is_empty() || self.has_ports() || self.has_problems()
+    }
+
+    /// As [`Self::is_used`], after the end of a running reconciliation, which may still be closing the last port.
+    pub(super) async fn is_used_when_idle(&self) -> bool {
+        let _idle = self.state.lock().await;
+        self.is_used()
     }
 
     pub(super) fn has_ports(&self) -> bool {
