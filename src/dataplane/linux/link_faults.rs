@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, io, net::Ipv4Addr, num::NonZeroU64, time::Duration};
 
 use tokio::{
-    task::JoinSet,
+    task::{JoinSet, spawn_blocking},
     time::{Instant, sleep_until},
 };
 
@@ -58,8 +58,8 @@ pub enum LinkEffect {
 
 /// A fault of one host. It lasts until this value is dropped.
 pub struct LinkFault {
-    _table: Table,
-    _delay: JoinSet<io::Result<()>>,
+    table: Table,
+    delay: JoinSet<io::Result<()>>,
 }
 
 impl LinkFault {
@@ -114,6 +114,16 @@ impl LinkFault {
         Self::apply(host, slot, senders, PacketAction::Queue(Box::new(schedule))).await
     }
 
+    /// Ends the fault, and waits until its slot is free. After a drop, its queue stays bound until the runtime has ended a task.
+    #[doc(hidden)]
+    pub async fn end(self) -> io::Result<()> {
+        let Self { table, mut delay } = self;
+        // The kernel blocks for some milliseconds.
+        spawn_blocking(move || drop(table)).await?;
+        delay.shutdown().await;
+        Ok(())
+    }
+
     async fn apply(
         host: &VirtualHost,
         slot: usize,
@@ -161,10 +171,7 @@ impl LinkFault {
             }
         };
         transaction.commit().await.map_err(refused(what))?;
-        Ok(Self {
-            _table: table,
-            _delay: delay,
-        })
+        Ok(Self { table, delay })
     }
 }
 

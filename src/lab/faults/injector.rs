@@ -237,9 +237,7 @@ async fn apply(
 
 /// Ends faults of links in parallel: the kernel blocks for some milliseconds for each.
 async fn remove(links: Vec<LinkFault>) -> anyhow::Result<()> {
-    let removals = links
-        .into_iter()
-        .map(|link| tokio::task::spawn_blocking(move || drop(link)));
+    let removals = links.into_iter().map(LinkFault::end);
     futures_util::future::try_join_all(removals).await?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod cancellation;
 mod filters;
+mod link_faults;
 mod nft_rules;
 
 use std::{
