@@ -68,8 +68,8 @@ impl CommandOutput {
             "{} exited with {:?}: {}{}",
             self.line,
             self.code,
-            self.stderr,
-            self.stdout
+            self.stdout,
+            self.stderr
         );
         Ok(&self.stdout)
     }
