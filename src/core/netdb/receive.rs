@@ -240,10 +240,11 @@ impl NetDb {
         if prefix < query.seq && !is_ours {
             self.record_gap(now, from, log, query.seq);
         }
-        // The report may end a barrier of the owner, so the entries must be visible.
-        self.store.handle_reported_head(from, &log, query.seq);
-        self.gossip
-            .report_progress(from, ProgressReport { log, prefix });
+        // The report may end a barrier, so the entries must be visible. The sender repeats its query.
+        if !self.store.returning().contains(&log) {
+            self.gossip
+                .report_progress(from, ProgressReport { log, prefix });
+        }
         Ok(())
     }
 

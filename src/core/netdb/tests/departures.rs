@@ -1,6 +1,7 @@
 //! Entries of nodes that are down or have left.
 
 use super::*;
+use crate::wire::codec;
 
 #[test]
 fn entries_of_a_down_node_are_hidden_until_it_returns() {
@@ -42,6 +43,28 @@ fn entries_that_changed_in_a_partition_do_not_appear_with_their_old_values() {
     let changes = net.changes(1);
     assert_eq!(changes.len(), 1, "{changes:?}");
     assert_eq!(net.seen(1, "replaced").as_deref(), Some("new"));
+}
+
+#[test]
+fn query_for_an_old_write_does_not_show_the_log_of_a_returned_node() {
+    let mut net = TestNetwork::new(2);
+    net.attach([1, 2], APP);
+    let WriteId { log, seq, .. } = net.try_put(2, "k", "old", PutMode::Create).unwrap();
+    net.cut(2);
+    net.delete(2, "k").unwrap();
+    net.up(2, 1);
+
+    net.hold = true;
+    let query = NetDbRecord {
+        to: NodeId(1),
+        kind: RecordKind::PROGRESS_QUERY,
+        body: codec::encode(&ProgressQuery { log, seq }),
+    };
+    net.deliver(vec![(2, query)]);
+
+    assert_eq!(net.seen(1, "k"), None);
+    let mut sent = net.delayed.iter().map(|(_, record)| record.kind);
+    assert!(!sent.any(|kind| kind == RecordKind::PROGRESS_REPORT));
 }
 
 #[test]
