@@ -52,6 +52,32 @@ async fn addresses_of_a_node_that_left_can_be_assigned_immediately() -> anyhow::
 }
 
 #[tokio::test]
+async fn reused_name_means_the_current_member_also_while_it_is_down() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    // Members are listed by their random ids, and a former one must come first.
+    let current = loop {
+        let former = cluster[1].id().await?;
+        cluster[1].run(&LEAVE).await?.done()?;
+        cluster[1].until_ended().await?;
+        cluster[1].lose_data()?;
+        cluster.join_at(1, 0).await?;
+        cluster.until_members(2).await?;
+        cluster.until_leader().await?;
+        let current = cluster[1].id().await?;
+        if former < current {
+            break current;
+        }
+    };
+    cluster[1].kill().await?;
+    cluster.until_members(1).await?;
+
+    let shown = cluster[0].run_line("--json debug member n2").await?;
+
+    assert!(shown.done()?.contains(&current.to_string()), "{shown:?}");
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn leave_is_rejected_while_the_leader_has_no_majority() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
     let leader = cluster.until_leader().await?;

@@ -146,9 +146,11 @@ impl MemberDirectory {
         };
         let unknown = || ControllerError::NoSuchMember(which.to_owned());
         let members = self.list().await?;
-        // If a name was reused, prefer the member that is alive.
-        let rank = |view: &&NamedMember| u8::from(!view.member.state.is_alive());
-        let found = members.iter().filter(|view| is_it(view)).min_by_key(rank);
+        // If a name was reused, prefer the current member, and else the one that was removed last.
+        let current = self.member_names().await?;
+        let rank =
+            |view: &&NamedMember| (current.contains_key(&view.member.node), view.member.since);
+        let found = members.iter().filter(|view| is_it(view)).max_by_key(rank);
         let member = found.cloned().ok_or_else(unknown)?;
         let trail = self.handle.member_history(member.member.node).await?;
         let (transitions, dropped) = trail.ok_or_else(unknown)?;
