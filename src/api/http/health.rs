@@ -26,12 +26,17 @@ pub(super) async fn status(
     QueryString(query): QueryString<StatusQuery>,
 ) -> JsonResult<Status> {
     let controller = &api.controller;
-    let (leader, tunnels) = match query.check {
-        true => tokio::try_join!(controller.check_leader(), controller.check_tunnels())?,
-        false => (None, None),
-    };
+    let mut problems = Vec::new();
+    if query.check {
+        let (leader, tunnels, ()) = tokio::try_join!(
+            controller.check_leader(),
+            controller.check_tunnels(),
+            controller.drivers.check_new_plugins()
+        )?;
+        problems.extend(leader.into_iter().chain(tunnels));
+    }
     let mut status = api.show_status().await?;
-    status.problems.extend(leader.into_iter().chain(tunnels));
+    status.problems.extend(problems);
     if query.host {
         let findings = Box::pin(controller.check_own_host()).await?.findings;
         status

@@ -216,7 +216,8 @@ impl Controller {
     ) -> Result<ProbedReport, ControllerError> {
         let members = self.asked_members().await?;
         let host = self.own_host().await?;
-        let measured = Box::pin(self.measure(&members, &host, tunnels, depth, pairs)).await?;
+        let measured = Box::pin(self.measure(&members, &host, tunnels, depth, pairs));
+        let (measured, ()) = tokio::try_join!(measured, self.drivers.check_new_plugins())?;
         let Measured {
             tunnels,
             ports,

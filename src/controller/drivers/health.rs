@@ -87,6 +87,22 @@ impl DriverReports {
         }
     }
 
+    /// Checks the plugins now if one of them has no result yet, as after a start. It would otherwise count as working.
+    #[doc(hidden)]
+    pub async fn check_new_plugins(&self) -> Result<(), ControllerError> {
+        let mut networks = self.context.network_list().await?;
+        networks.retain(|network| self.plugins_of(network).next().is_some());
+        let checked = self.plugin_faults();
+        let are_checked = |network| {
+            self.plugins_of(network)
+                .all(|plugin| checked.contains_key(&plugin))
+        };
+        if networks.iter().all(are_checked) {
+            return Ok(());
+        }
+        Box::pin(self.check_once(networks.iter().collect())).await
+    }
+
     /// Returns the plugins that networks use, each with the reason if it does not work.
     #[doc(hidden)]
     pub fn plugin_faults(&self) -> BTreeMap<Name, Option<String>> {
