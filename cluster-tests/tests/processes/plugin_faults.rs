@@ -145,6 +145,66 @@ async fn slow_join_names_the_plugin_and_is_undone_when_it_returns() -> anyhow::R
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn first_check_after_a_start_reports_a_dead_plugin() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    let plugin = ScriptedPlugin::start(&cluster[0].plugin_dir())?;
+    let created = cluster[0].run_line("network create app --driver mine");
+    created.await?.done()?;
+    drop(plugin);
+
+    for command in ["status --check", "status --all", "doctor"] {
+        cluster[0].stop().await?;
+        cluster[0].start()?;
+        cluster[0].until_ready().await?;
+        cluster.until_leader().await?;
+        let shown = cluster[0].run_line(command).await?;
+
+        ensure!(
+            shown.stdout.contains("plugin mine of network app"),
+            "{shown:?}"
+        );
+    }
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn join_with_the_key_of_another_node_names_the_cause() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 2).await?;
+    let plugins = [
+        ScriptedPlugin::start(&cluster[0].plugin_dir())?,
+        ScriptedPlugin::start(&cluster[1].plugin_dir())?,
+    ];
+    for plugin in &plugins {
+        let entry = json!({"TableName": "mine_peers", "Key": "Z2F0ZXdheQ=="});
+        plugin.set("Join", json!({"TableEntries": [entry]}), AT_ONCE);
+    }
+    let created = cluster[0].run_line("network create app --driver mine");
+    created.await?.done()?;
+    cluster.create_endpoint(0, "app", "one").await?;
+    let node = &cluster[1];
+    until_shown(node, "table ls app mine_peers", 0, "gateway").await?;
+    until_shown(node, "endpoint ls app", 0, "one").await?;
+
+    let conflict = node
+        .run_line("--json endpoint create app two --join")
+        .await?;
+    let foreign = node.run_line("endpoint join app one").await?;
+
+    let owner = cluster[0].id().await?.to_string();
+    for part in ["not_owner", "a key that belongs to node n1", &owner] {
+        ensure!(conflict.stderr.contains(part), "{conflict:?}");
+    }
+    until("the log names the key", async || {
+        let is_named = node.logged().contains(r#"table=mine_peers key="gateway""#);
+        Ok(Observation::when(is_named, || node.log_tail()))
+    })
+    .await?;
+    foreign.refused(5, &["node n1: run the command there"])?;
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn address_that_two_nodes_have_is_reported() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 2).await?;
     let _plugins = [

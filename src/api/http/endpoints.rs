@@ -87,23 +87,19 @@ async fn endpoint_join(
     PathParams((network, endpoint)): PathParams<(String, String)>,
     QueryString(query): QueryString<JoinQuery>,
 ) -> JsonResult<Endpoint> {
-    let controller = &api.controller;
+    let endpoints = &api.controller.endpoints;
     let joined = match (query.tap.clone(), sandbox(query)?) {
-        (Some(tap), _) => {
-            controller
-                .endpoints
-                .join_tap(&network, &endpoint, tap)
-                .await?
-        }
-        (None, Some(sandbox)) => {
-            controller
-                .endpoints
-                .enter(&network, &endpoint, sandbox)
-                .await?
-        }
-        (None, None) => controller.endpoints.join(&network, &endpoint).await?,
+        (Some(tap), _) => endpoints.join_tap(&network, &endpoint, tap).await,
+        (None, Some(sandbox)) => endpoints.enter(&network, &endpoint, sandbox).await,
+        (None, None) => endpoints.join(&network, &endpoint).await,
     };
-    api.show_endpoint(joined).await
+    match joined {
+        Ok(joined) => api.show_endpoint(joined).await,
+        Err(error) => {
+            let explained = endpoints.explain_failed_join(&network, &endpoint, error);
+            Err(explained.await.into())
+        }
+    }
 }
 
 /// Validates the network namespace and the interface names.

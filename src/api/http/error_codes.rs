@@ -25,6 +25,9 @@ fn owner(error: &ControllerError) -> Option<NodeId> {
     if let ControllerError::NotOwner { owner } | ControllerError::EntryExists { owner } = error {
         return Some(owner.node);
     }
+    if let ControllerError::Named { error, .. } = error {
+        return owner(error);
+    }
     None
 }
 

@@ -633,6 +633,29 @@ impl Endpoints {
         Ok(())
     }
 
+    /// Returns the error of a join with a text for users. For an endpoint of this node, [`ControllerError::NotOwner`] concerns one of its
+    /// keys. The join itself returns the plain variant, which programs match.
+    #[doc(hidden)]
+    pub async fn explain_failed_join(
+        &self,
+        network: &str,
+        endpoint: &str,
+        error: ControllerError,
+    ) -> ControllerError {
+        if let ControllerError::NotOwner { owner } = &error
+            && let Ok(network) = self.context.known_network(network).await
+            && let Ok(own) = self.own_endpoint(&network, endpoint).await
+        {
+            let text = format!(
+                "endpoint {} has a table entry with a key that belongs to node {owner}: remove that entry or its endpoint there; the log of this node names the key",
+                own.record.name
+            );
+            let error = Box::new(error);
+            return ControllerError::Named { text, error };
+        }
+        error
+    }
+
     /// Finds an endpoint of this node by name, or else by id.
     async fn own_endpoint(
         &self,

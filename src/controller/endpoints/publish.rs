@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
     model::{EndpointId, EndpointRecord, Hlc, NetworkId, TableEntry, TableName},
-    netdb::PutMode,
+    netdb::{PutMode, WriteError},
     tables::{
         ENDPOINTS, OVERLAY_PEERS, READINESS, describes_endpoints, has_reserved_prefix, is_reserved,
     },
@@ -19,7 +19,7 @@ use weft_core::{
 use weft_dataplane::defects;
 use weft_dns::SandboxDns;
 use weft_store::{StoredEndpoint, WriteTimes};
-use weft_transport::{Backoff, Handle, Stopped};
+use weft_transport::{Backoff, Handle, PutError, Stopped};
 
 use crate::{
     ControllerError, Dependencies,
@@ -222,15 +222,33 @@ impl EntryPublisher {
         }
         if !new.is_empty() {
             let network = now.record.network;
-            let written = self
+            let prepared = self
                 .handle
                 .prepare_put(network, new.clone(), PutMode::Upsert)
-                .await?;
+                .await;
+            if let Err(PutError::Write(WriteError::NotOwner { .. })) = prepared {
+                self.log_refused_keys(&now.record, &new).await;
+            }
+            let written = prepared?;
             for entry in &new {
                 times.insert(entry, written);
             }
         }
         Ok(times)
+    }
+
+    /// Logs the keys of an endpoint that belong to other nodes. The error has no field for them.
+    async fn log_refused_keys(&self, endpoint: &EndpointRecord, entries: &[TableEntry]) {
+        let network = endpoint.network;
+        for entry in entries {
+            let prepared = self
+                .handle
+                .prepare_put(network, vec![entry.clone()], PutMode::Upsert);
+            if let Err(PutError::Write(WriteError::NotOwner { owner })) = prepared.await {
+                let key = String::from_utf8_lossy(entry.key.as_bytes());
+                tracing::warn!(%network, endpoint = %endpoint.name, table = %entry.table, ?key, %owner, "key of an endpoint belongs to another node, refused");
+            }
+        }
     }
 
     /// Writes the new and the changed entries of an endpoint to the database, and removes its outdated ones.

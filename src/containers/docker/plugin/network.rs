@@ -376,11 +376,17 @@ async fn join(
     let sandbox = read_sandbox(&body)?;
     let network = known_network(&state, &docker_network).await?;
     let record = state.controller.engine.ready_by_id(network).await?;
-    let joined = state
-        .controller
-        .engine
-        .join(network, endpoint, sandbox.clone())
-        .await?;
+    let controller = &state.controller;
+    let joined = controller.engine.join(network, endpoint, sandbox.clone());
+    let joined = match joined.await {
+        Ok(joined) => joined,
+        Err(error) => {
+            let endpoint = endpoint.to_string();
+            let endpoints = &controller.endpoints;
+            let explained = endpoints.explain_failed_join(record.name.as_str(), &endpoint, error);
+            return Err(explained.await.into());
+        }
+    };
     let has_ipv6 = joined
         .record
         .addresses()
