@@ -61,6 +61,8 @@ pub struct Restores {
     attachments: Arc<NetworkAttachments>,
     policies: Arc<Policies>,
     progress: watch::Sender<ComparisonProgress>,
+    /// The position of the Raft state at the start; `None` when a leader has accepted this node's history.
+    uncompared: watch::Sender<Option<ReceivedLog>>,
     /// Why this node gets no addresses.
     faults: Arc<FaultReporter>,
     /// The time up to which a member has received decisions that this leader lacks.
@@ -102,6 +104,7 @@ impl Restores {
             attachments: Arc::new(attachments.clone()),
             policies: policies.clone(),
             progress: watch::Sender::default(),
+            uncompared: watch::Sender::new(Some(received::loaded_log(&parts.raft))),
             faults: context.faults().reporter(),
             lacks_until: watch::Sender::default(),
         }
@@ -223,6 +226,10 @@ impl Restores {
             self.faults.report([rolled_back()]);
             return Ok(false);
         }
+        let is_accepted = result.is_some() || self.is_leader_older().await?;
+        if is_accepted {
+            self.uncompared.send_replace(None);
+        }
         // A leader before release 0.3.0 only requests the report in the cluster log.
         let is_claimed = self
             .handle
@@ -258,7 +265,7 @@ impl Restores {
             Some(_) | None => None,
         };
         self.progress.send_replace(ComparisonProgress::Done);
-        let is_settled = problem.is_none() && (result.is_some() || self.is_leader_older().await?);
+        let is_settled = problem.is_none() && is_accepted;
         self.faults.report(problem);
         Ok(is_settled)
     }

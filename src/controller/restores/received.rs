@@ -7,6 +7,7 @@ use weft_core::{
     allocator::ReceivedLog,
     model::{Hlc, NetworkId, NodeId},
 };
+use weft_raft::Raft;
 use weft_store::Store;
 use weft_transport::{Stopped, clock};
 
@@ -17,10 +18,32 @@ use crate::ControllerError;
 /// node is not detected.
 const STORE_EVERY: Duration = Duration::from_secs(5);
 
+/// Returns the position of the Raft state that a starting node has loaded. After a crash, it can be ahead of the stored one.
+pub(super) fn loaded_log(raft: &Raft) -> ReceivedLog {
+    raft.read(|state| {
+        let (entries, _floor) = state.cluster_log();
+        ReceivedLog {
+            position: state.last_entry_seq(),
+            until: entries
+                .iter()
+                .map(|entry| entry.written)
+                .fold(Hlc::default(), Hlc::max),
+        }
+    })
+}
+
 impl Restores {
-    /// Returns the position in memory, or the stored one if that is higher.
+    /// Returns the position in memory, or the stored one if that is higher. Until the first comparison, it returns the position from before
+    /// the start: later entries may come from a leader that was rolled back meanwhile, and would hide that.
     pub(super) async fn received(&self) -> Result<ReceivedLog, ControllerError> {
         let stored = self.store.access(Store::received_log).await?;
+        let uncompared = *self.uncompared.borrow();
+        if let Some(loaded) = uncompared.filter(|loaded| loaded.position > stored.position) {
+            return Ok(loaded);
+        }
+        if uncompared.is_some() && stored.position > 0 {
+            return Ok(stored);
+        }
         let position = self.handle.cluster_log_position().await?;
         if position <= stored.position {
             return Ok(stored);
@@ -55,6 +78,8 @@ impl Restores {
         loop {
             changes.changed().await.map_err(|_closed| Stopped)?;
             sleep(STORE_EVERY).await;
+            // `self` has a sender, so the channel stays open.
+            let _ = self.uncompared.subscribe().wait_for(Option::is_none).await;
             changes.mark_unchanged();
             let position = self.handle.cluster_log_position().await?;
             // The status reports a full disk.
