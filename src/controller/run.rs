@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use tokio::{sync::mpsc, task::JoinSet};
+use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
     model::{NetworkId, NodeRecord},
@@ -21,6 +21,8 @@ use super::{
 
 /// Time limit for running operations when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);
+/// How long a starting node waits for the list of networks before it publishes its stored entries.
+const LIST_WITHIN: Duration = Duration::from_secs(3);
 
 impl Controller {
     /// Publishes the entries on disk, then follows the cluster until `shutdown`.
@@ -89,10 +91,7 @@ impl Controller {
             panicked = until_panic(&mut tasks) => Err(panicked),
         };
 
-        if tokio::time::timeout(DRAIN, self.context.drain())
-            .await
-            .is_err()
-        {
+        if timeout(DRAIN, self.context.drain()).await.is_err() {
             tracing::warn!("operations were still running when the node stopped");
         }
         self.publisher.stop_address_checks();
@@ -154,7 +153,9 @@ impl Controller {
         });
         let networks = networks.await?;
         if !networks.is_empty() {
-            self.restores.until_compared().await;
+            // A rollback of the leader may be undetected. Without the list, a node still serves its own entries.
+            let listed = timeout(LIST_WITHIN, self.context.until_listed(&networks));
+            let ((), _) = tokio::join!(self.restores.until_compared(), listed);
         }
         let mut count = 0;
         for network in networks {
@@ -168,6 +169,10 @@ impl Controller {
     /// The API already serves requests. Without the lock, an entry that is removed meanwhile would be published again, and stay.
     async fn restore_network(&self, network: NetworkId) -> Result<usize, ControllerError> {
         let _lock = self.locks.lock(network).await;
+        if self.attachments.is_replaced(network).await? {
+            // The setup of the new network deletes them.
+            return Ok(0);
+        }
         let mut entries = self.publisher.stored_entries(network).await?;
         entries.extend(
             self.store

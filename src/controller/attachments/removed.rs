@@ -6,6 +6,7 @@ use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointId, NetworkId, NetworkRecord},
     services::hosts,
+    tables::NETWORKS,
 };
 use weft_driver::RegistryError;
 use weft_store::{NetworkIntent, Store};
@@ -88,6 +89,15 @@ impl NetworkAttachments {
                 Ok(())
             })
             .await
+    }
+
+    /// Returns whether the stored data of an id belongs to another network than the one that is listed with this id.
+    pub(crate) async fn is_replaced(&self, id: NetworkId) -> Result<bool, ControllerError> {
+        let Some(listed) = self.handle.record(NETWORKS, id).await? else {
+            return Ok(false);
+        };
+        let bound = self.store.access(move |store| store.bound_network(id));
+        Ok(bound.await?.is_some_and(|bound| !bound.is_same(&listed)))
     }
 
     /// Withdraws the endpoints and deletes the entries of bound networks that the cluster does not have, so that a start does not

@@ -1,6 +1,7 @@
 //! Lets requests wait until this node has the entries of a network, so that it never denies one that it has not received yet.
 
 use std::{
+    collections::BTreeSet,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -9,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{NetworkId, NetworkRecord},
+    tables::NETWORKS,
 };
 use weft_store::Store;
 use weft_transport::{Handle, Stopped};
@@ -77,6 +79,18 @@ impl Context {
         let deadline = Instant::now() + WAIT_MAX;
         while !self.has_network_list().await? {
             wait_for_list(deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the list of networks has these ids, or is synced without them.
+    pub(crate) async fn until_listed(&self, ids: &BTreeSet<NetworkId>) -> Result<(), Stopped> {
+        for id in ids {
+            while self.handle.record(NETWORKS, *id).await?.is_none()
+                && !self.handle.is_complete(NetworkId::CLUSTER).await?
+            {
+                sleep(CHECK_EVERY).await;
+            }
         }
         Ok(())
     }
