@@ -91,7 +91,7 @@ pub enum ExitReason {
     Left,
     /// The node was removed from the cluster.
     Removed,
-    /// Other nodes reach this host at another address: the node must start again with it.
+    /// The node must start again with this address: other nodes reach the host there, or they know a later start of the node.
     Moved(IpAddr),
     /// The node is the only voter, and lacks decisions up to this time: it must recover its state and start again.
     RolledBack(Hlc),
@@ -113,6 +113,8 @@ pub struct Daemon {
     advertised: Advertised,
     /// Receives the next address, when it must change.
     moved: oneshot::Receiver<IpAddr>,
+    /// Cancelled when the node needs a greater boot number.
+    outdated_boot: CancellationToken,
     /// Receives the error of a check of the identity after the start.
     refused: oneshot::Receiver<DaemonError>,
     data_dir: PathBuf,
@@ -303,6 +305,7 @@ impl Daemon {
             member,
             advertised,
             moved,
+            outdated_boot: CancellationToken::new(),
             refused,
             data_dir: config.data_dir.clone(),
             socket: listeners.control.path().to_owned(),
@@ -323,6 +326,9 @@ impl Daemon {
         daemon.serve_streams(tcp, tls.clone(), paths);
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
+        if !is_settled {
+            daemon.check_boot(dialer.clone());
+        }
         daemon.search_members(config, dialer, unchecked, refusals);
         daemon.follow_address(config, moves);
         Ok(daemon)
@@ -432,6 +438,21 @@ impl Daemon {
                 let _ = refusals.send(error);
             } else if let Err(stopped) = search.run().await {
                 tracing::debug!(%stopped, "stopped the search for members");
+            }
+        });
+    }
+
+    fn check_boot(&self, dialer: Dialer) {
+        let handle = self.handle.clone();
+        let store = self.store.clone();
+        let removal = self.controller.trust.removal.clone();
+        let outdated = self.outdated_boot.clone();
+        self.spawn(async move {
+            // The check fails only when the daemon stops.
+            if let Ok(true) = super::boot_check::needs_restart(&handle, &dialer, &store).await
+                && let Some(_guard) = removal.until_not_leaving().await
+            {
+                outdated.cancel();
             }
         });
     }
@@ -572,6 +593,10 @@ impl Daemon {
                 let former = self.advertised.address.ip();
                 tracing::warn!(%former, address = %next, "other nodes reach this host at another address, restarting the daemon with it");
                 Ok(ExitReason::Moved(next))
+            }
+            () = self.outdated_boot.cancelled() => {
+                tracing::warn!("other members know a later start of this node than its disk, restarting the daemon");
+                Ok(ExitReason::Moved(self.advertised.address.ip()))
             }
             Ok(error) = &mut self.refused, if !self.refused.is_terminated() => {
                 last_error::record(&self.data_dir, &error);

@@ -2,6 +2,7 @@
 
 mod address;
 mod api_tls;
+mod boot_check;
 #[doc(hidden)]
 pub mod clock_step;
 pub mod config;

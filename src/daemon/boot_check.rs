@@ -1,0 +1,68 @@
+//! Corrects the boot number of a node that has reached no member at its start.
+//!
+//! After a rollback of its disk, the members may know a greater number than the file and the clock give. They then drop its datagrams.
+//! The number is part of the node's keys and logs, so only a restart can change it.
+
+use std::time::Duration;
+
+use tokio::{task::spawn_blocking, time::sleep};
+use weft_core::{membership::MemberStatus, model::Boot, node::decode_member_list};
+use weft_store::Store;
+use weft_transport::{Handle, RetryLog, Stopped, streams::Dialer};
+
+use crate::known_members::ask;
+
+/// Pause before each request, and after a failed write.
+const RETRY_EVERY: Duration = Duration::from_secs(2);
+
+/// Returns whether the node must restart. Its next start then has a greater number, also if no member answers.
+pub(super) async fn needs_restart(
+    handle: &Handle,
+    dialer: &Dialer,
+    store: &Store,
+) -> anyhow::Result<bool> {
+    let Some(boot) = later_boot(handle, dialer).await? else {
+        return Ok(false);
+    };
+    let log = RetryLog::default();
+    loop {
+        let store = store.clone();
+        let Err(error) = spawn_blocking(move || store.start(boot.0.into())).await? else {
+            return Ok(true);
+        };
+        if log.is_new(&error) {
+            tracing::warn!(%error, "cannot store the boot number that other members know, retrying");
+        }
+        sleep(RETRY_EVERY).await;
+    }
+}
+
+/// Asks one member after another until one answers. Returns the number that it knows for this node, if that is greater.
+async fn later_boot(handle: &Handle, dialer: &Dialer) -> Result<Option<Boot>, Stopped> {
+    for turn in 0_usize.. {
+        sleep(RETRY_EVERY).await;
+        let mut members = handle.members().await?;
+        let own = members
+            .iter()
+            .position(|member| member.ours)
+            .ok_or(Stopped)?;
+        // Nodes that start together ask different members.
+        members.rotate_left(own);
+        let own = members.remove(0);
+        members.retain(|member| member.state != MemberStatus::Left);
+        let Some(at) = turn.checked_rem(members.len()) else {
+            break;
+        };
+        let reply = ask(dialer, members[at].node, members[at].addr).await;
+        let Ok(Ok(listed)) = reply.map(|reply| decode_member_list(&reply)) else {
+            continue;
+        };
+        let later = listed.into_iter().find(|known| {
+            // The membership reports a copy that runs at another address.
+            let is_copy = known.state.is_alive() && known.identity.addr != own.addr;
+            known.identity.node == own.node && known.identity.boot > own.boot && !is_copy
+        });
+        return Ok(later.map(|known| known.identity.boot));
+    }
+    Ok(None)
+}
