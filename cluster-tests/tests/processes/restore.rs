@@ -8,10 +8,15 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, CommandOutput, FakeClock, Node, Observation, until};
-use weft::{core::overlay::is_encrypted, store::FILE_NAME};
+use cluster_tests::cluster::{
+    Cluster, CommandOutput, FakeClock, Node, Observation, Underlay, until,
+};
+use weft::{
+    core::overlay::is_encrypted,
+    store::{FILE_NAME, Store},
+};
 
-use crate::{WEFT, released::until_entries};
+use crate::{WEFT, plugin_faults::until_shown, released::until_entries};
 
 #[tokio::test]
 async fn second_host_repeats_the_encryption_and_drops_a_lost_network() -> anyhow::Result<()> {
@@ -166,13 +171,30 @@ async fn endpoint_and_entry_stay_out_of_a_new_network_with_the_same_id() -> anyh
     assert_eq!(cluster[1].client().endpoints(None).await?.len(), 1);
     ensure!(cluster[0].logged().contains("the cluster is recovered"));
     assert_eq!(cluster[1].client().entries("public", "t").await?, []);
-    // A published entry would be visible only until the setup of the new network.
-    let log = cluster[1].logged();
-    let restored = log.lines().rfind(|line| line.contains("restored entries"));
-    ensure!(
-        restored.context("no restore")?.contains("entries=0"),
-        "{log}"
-    );
+    check_no_entry_was_restored(&cluster[1])?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn crashed_learner_proves_a_rollback_with_its_raft_state() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+
+    lose_network_after_a_crash(&mut cluster, 1).await?;
+
+    check_no_entry_was_restored(&cluster[1])?;
+    ensure!(cluster[0].logged().contains("the cluster is recovered"));
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn entries_stay_out_of_a_new_network_after_an_undetected_rollback() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    cluster.join().await?;
+
+    lose_network_after_a_crash(&mut cluster, 3).await?;
+
+    check_no_entry_was_restored(&cluster[3])?;
     cluster.end().await
 }
 
@@ -218,23 +240,30 @@ async fn rolled_back_voters_stop_deciding_until_they_are_recovered() -> anyhow::
 async fn node_returns_from_a_snapshot_older_than_a_start_with_a_wrong_clock() -> anyhow::Result<()>
 {
     let mut cluster = Cluster::start(WEFT, 2).await?;
-    cluster.create_network(0, "app").await?;
-    let copy = copy_data(&mut cluster, &[1]).await?;
-    cluster[1].stop().await?;
-    let clock = FakeClock::install(&mut cluster[1])?;
-    clock.set(3_600)?;
-    cluster[1].start()?;
-    cluster[1].until_ready().await?;
-    let put = cluster[1].run_line("table put app t k lost --wait --min-nodes 1");
-    put.await?.done()?;
-    cluster[1].stop().await?;
+    let _clock = lose_start_with_wrong_clock(&mut cluster).await?;
 
-    clock.set(0)?;
-    fs::write(cluster[1].data_dir().join(FILE_NAME), fs::read(&copy[0])?)?;
     cluster[1].start()?;
 
     cluster[1].until_ready().await?;
     cluster[1].run_line("table put app t k new").await?.done()?;
+    until_entries(&cluster, "app", "t", &["k=new"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and faketime"]
+async fn node_returns_from_such_a_snapshot_although_its_link_comes_up_late() -> anyhow::Result<()> {
+    let mut cluster =
+        Cluster::start_without_dataplane_on(WEFT, (Underlay::create(2)?, None), 2).await?;
+    let _clock = lose_start_with_wrong_clock(&mut cluster).await?;
+    cluster.underlay()?.plug(0, false)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+
+    cluster.underlay()?.plug(0, true)?;
+
+    // The daemon restarts by itself, before or after this write.
+    until_shown(&cluster[1], "table put app t k new", 0, "").await?;
     until_entries(&cluster, "app", "t", &["k=new"]).await?;
     cluster.end().await
 }
@@ -352,4 +381,63 @@ async fn until_warning(node: &Node, text: &str) -> anyhow::Result<()> {
         Ok(Observation::when(warnings.contains(text), || warnings))
     })
     .await
+}
+
+/// The entry of a lost network would be visible only until the setup of the new one, so a read could miss it.
+fn check_no_entry_was_restored(node: &Node) -> anyhow::Result<()> {
+    let log = node.logged();
+    let restored = log.lines().rfind(|line| line.contains("restored entries"));
+    ensure!(
+        restored.context("no restore")?.contains("entries=0"),
+        "{log}"
+    );
+    Ok(())
+}
+
+/// Lets the second node run and write with a clock that is ahead. Then stops it, corrects the clock, and rolls its disk back.
+async fn lose_start_with_wrong_clock(cluster: &mut Cluster) -> anyhow::Result<FakeClock> {
+    cluster.create_network(0, "app").await?;
+    let copy = copy_data(cluster, &[1]).await?;
+    cluster[1].stop().await?;
+    let clock = FakeClock::install(&mut cluster[1])?;
+    clock.set(3_600)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    let put = cluster[1].run_line("table put app t k lost --wait --min-nodes 1");
+    put.await?.done()?;
+    cluster[1].stop().await?;
+
+    clock.set(0)?;
+    fs::write(cluster[1].data_dir().join(FILE_NAME), fs::read(&copy[0])?)?;
+    Ok(clock)
+}
+
+/// A node writes in a new network, and crashes before it has stored its position in the cluster log. It returns after all other nodes were
+/// rolled back, and have assigned the id again.
+async fn lose_network_after_a_crash(cluster: &mut Cluster, at: usize) -> anyhow::Result<()> {
+    let voters = cluster.others(at);
+    cluster[at].stop().await?;
+    let received = Store::open(&cluster[at].data_dir())?.received_log()?;
+    cluster[at].start()?;
+    until_healthy(cluster).await?;
+    let copies = copy_data(cluster, &voters).await?;
+    let lost = cluster.create_network(0, "secret").await?;
+    cluster.create_endpoint(at, "secret", "db").await?;
+    cluster[at]
+        .run_line("table put secret t k v")
+        .await?
+        .done()?;
+    cluster[at].kill().await?;
+    Store::open(&cluster[at].data_dir())?.set_received_log(received)?;
+
+    roll_back(cluster, &voters, &copies).await?;
+    cluster.until_leader().await?;
+    assert_eq!(cluster.create_network(0, "public").await?.id, lost.id);
+    // The new log must be longer than the lost one.
+    for name in ["b", "c", "d"] {
+        cluster.create_network(0, name).await?;
+    }
+    cluster[at].start()?;
+    until_warning(&cluster[at], "network secret was removed").await?;
+    until_healthy(cluster).await
 }
