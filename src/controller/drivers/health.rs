@@ -71,9 +71,12 @@ impl DriverReports {
         let mut watcher = self.handle.watch_table(NETWORKS);
         let mut networks = BTreeMap::new();
         let mut pause = std::pin::pin!(tokio::time::sleep(CHECK_EVERY));
+        let mut results = self.plugin_faults.subscribe();
         loop {
-            let is_needed = !networks.is_empty() || !self.plugin_faults.borrow().is_empty();
+            let is_needed = !results.borrow_and_update().is_empty() || !networks.is_empty();
             tokio::select! {
+                // The check of a request can end after the removal of the last network.
+                Ok(()) = results.changed() => {}
                 event = watcher.next() => {
                     event?.apply(&mut networks, |network| self.plugins_of(&network).next().map(|_| network.clone()));
                 }
