@@ -93,6 +93,10 @@ impl Swim {
         };
         let (known, update) = (row.member, row.to_update());
         let boot = claim.identity.boot;
+        if boot < known.identity.boot && self.table.is_unconfirmed(claim.identity.node) {
+            // foca has forgotten this member, and would accept an earlier start, whose datagrams and logs are rejected.
+            return false;
+        }
         if known.identity.boot == boot && known.identity.addr != claim.identity.addr {
             if claim.state.is_alive() && self.send_correction(now, claim.identity, update) {
                 let Identity { node, addr, .. } = known.identity;

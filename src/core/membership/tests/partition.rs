@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     is_down,
-    network::{Network, claim, id},
+    network::{Network, claim, id, identity},
     secs,
 };
 use crate::membership::{MemberStatus, Membership, MembershipEvent};
@@ -99,6 +99,21 @@ fn short_partition_of_one_node_marks_no_other_down() {
         let harmed: Vec<_> = network.events.iter().filter(|e| harmed(e)).collect();
         assert!(harmed.is_empty(), "after {millis} ms: {harmed:?}");
     }
+}
+
+#[test]
+fn isolated_node_does_not_accept_an_earlier_start_of_a_member() {
+    let mut network = Network::with_nodes(2, 30);
+    network.crash(2);
+    network.run(secs(10));
+    assert!(network.nodes[&id(1)].is_unconfirmed(id(2)));
+    let mut earlier = claim(2, MemberStatus::Alive);
+    earlier.identity = identity(2, 0);
+
+    network.on(1, |machine, now| machine.apply(now, vec![earlier]));
+
+    let known = network.nodes[&id(1)].member(id(2)).unwrap();
+    assert_eq!(known.identity, identity(2, 1));
 }
 
 #[test]
