@@ -584,6 +584,13 @@ pub(super) fn log(event: &MembershipEvent) {
             node,
             holder,
             other,
+        } if holder == other => {
+            tracing::warn!(%node, address = %holder, "members know a later start of this node: its disk was rolled back, or a copy advertises the same address");
+        }
+        MembershipEvent::DuplicateId {
+            node,
+            holder,
+            other,
         } => {
             tracing::error!(%node, %holder, %other, "two nodes use the same id: stop one of them and let it join again with an empty data directory");
         }
