@@ -166,7 +166,8 @@ impl Services {
                     self.answer_ports(PortQuery::new(&record.spec, true))
                         .await?;
                 }
-                if is_published || (record.is_none() && self.hosts.is_used_when_idle().await) {
+                // The record before this one may have had ports.
+                if is_published || self.hosts.is_used_when_idle().await {
                     let report = self.reconcile_hosts(key.0).await?;
                     report
                         .of_service(key)
