@@ -1,6 +1,7 @@
 //! Corrects the boot number of a node that has reached no member at its start.
 //!
 //! After a rollback of its disk, the members may know a greater number than the file and the clock give. They then drop its datagrams.
+//! A number that is ahead of the clock comes only from the file, so a lost start may have had the same one.
 //! The number is part of the node's keys and logs, so only a restart can change it.
 
 use std::time::Duration;
@@ -8,26 +9,33 @@ use std::time::Duration;
 use tokio::{task::spawn_blocking, time::sleep};
 use weft_core::{membership::MemberStatus, model::Boot, node::decode_member_list};
 use weft_store::Store;
-use weft_transport::{Handle, RetryLog, Stopped, streams::Dialer};
+use weft_transport::{Handle, RetryLog, Stopped, clock, streams::Dialer};
 
 use crate::known_members::ask;
 
 /// Pause before each request, and after a failed write.
 const RETRY_EVERY: Duration = Duration::from_secs(2);
+/// Seconds by which the number can pass a correct clock, after several starts in one second.
+const AHEAD_MAX: u64 = 10;
 
 /// Returns whether the node must restart. Its next start then has a greater number, also if no member answers.
 pub(super) async fn needs_restart(
     handle: &Handle,
     dialer: &Dialer,
     store: &Store,
+    own: Boot,
 ) -> anyhow::Result<bool> {
-    let Some(boot) = later_boot(handle, dialer).await? else {
+    let is_ahead = u64::from(own.0) > clock::wall().0 / 1_000 + AHEAD_MAX;
+    let may_be_repeated = is_ahead && store.confirmed_boot()? != Some(own);
+    let known = known_boot(handle, dialer).await?;
+    let Some(boot) = known.filter(|known| *known > own || (*known == own && may_be_repeated))
+    else {
         return Ok(false);
     };
     let log = RetryLog::default();
     loop {
         let store = store.clone();
-        let Err(error) = spawn_blocking(move || store.start(boot.0.into())).await? else {
+        let Err(error) = spawn_blocking(move || store.confirm_next_boot(boot)).await? else {
             return Ok(true);
         };
         if log.is_new(&error) {
@@ -37,8 +45,8 @@ pub(super) async fn needs_restart(
     }
 }
 
-/// Asks one member after another until one answers. Returns the number that it knows for this node, if that is greater.
-async fn later_boot(handle: &Handle, dialer: &Dialer) -> Result<Option<Boot>, Stopped> {
+/// Asks one member after another until one answers. Returns the number that it knows for this node.
+async fn known_boot(handle: &Handle, dialer: &Dialer) -> Result<Option<Boot>, Stopped> {
     for turn in 0_usize.. {
         sleep(RETRY_EVERY).await;
         let mut members = handle.members().await?;
@@ -57,12 +65,12 @@ async fn later_boot(handle: &Handle, dialer: &Dialer) -> Result<Option<Boot>, St
         let Ok(Ok(listed)) = reply.map(|reply| decode_member_list(&reply)) else {
             continue;
         };
-        let later = listed.into_iter().find(|known| {
+        let found = listed.into_iter().find(|known| {
             // The membership reports a copy that runs at another address.
             let is_copy = known.state.is_alive() && known.identity.addr != own.addr;
-            known.identity.node == own.node && known.identity.boot > own.boot && !is_copy
+            known.identity.node == own.node && !is_copy
         });
-        return Ok(later.map(|known| known.identity.boot));
+        return Ok(found.map(|known| known.identity.boot));
     }
     Ok(None)
 }

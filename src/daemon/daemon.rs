@@ -206,6 +206,7 @@ impl Daemon {
             progress,
         )
         .await?;
+        let boot = node.boot;
         if store.is_copy()? {
             recovery::recover_only_voter(&store, member.identity.node, Hlc::default())?;
         }
@@ -327,7 +328,7 @@ impl Daemon {
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
         if !is_settled {
-            daemon.check_boot(dialer.clone());
+            daemon.check_boot(dialer.clone(), boot);
         }
         daemon.search_members(config, dialer, unchecked, refusals);
         daemon.follow_address(config, moves);
@@ -442,14 +443,14 @@ impl Daemon {
         });
     }
 
-    fn check_boot(&self, dialer: Dialer) {
+    fn check_boot(&self, dialer: Dialer, boot: Boot) {
         let handle = self.handle.clone();
         let store = self.store.clone();
         let removal = self.controller.trust.removal.clone();
         let outdated = self.outdated_boot.clone();
         self.spawn(async move {
             // The check fails only when the daemon stops.
-            if let Ok(true) = super::boot_check::needs_restart(&handle, &dialer, &store).await
+            if let Ok(true) = super::boot_check::needs_restart(&handle, &dialer, &store, boot).await
                 && let Some(_guard) = removal.until_not_leaving().await
             {
                 outdated.cancel();
@@ -595,7 +596,7 @@ impl Daemon {
                 Ok(ExitReason::Moved(next))
             }
             () = self.outdated_boot.cancelled() => {
-                tracing::warn!("other members know a later start of this node than its disk, restarting the daemon");
+                tracing::warn!("this node may have used its boot number before, because its disk or its clock was set back; restarting the daemon");
                 Ok(ExitReason::Moved(self.advertised.address.ip()))
             }
             Ok(error) = &mut self.refused, if !self.refused.is_terminated() => {

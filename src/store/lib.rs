@@ -66,6 +66,7 @@ pub use write_times::WriteTimes;
 
 const IDENTITY: &str = "identity";
 const STARTS: &str = "starts";
+const CONFIRMED_BOOT: &str = "confirmed_boot";
 const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
 const ACROSS_NAT: &str = "across_nat";
@@ -149,6 +150,19 @@ impl Store {
             container_engine::check_former(transaction, &mut table, last, boot)?;
             Ok((Generation::begun_by(boot), boot))
         })
+    }
+
+    /// Makes the next boot number greater than `known`, the one that another member has for this node, and notes that it is checked.
+    #[doc(hidden)]
+    pub fn confirm_next_boot(&self, known: Boot) -> Result<(), StoreError> {
+        let (_, boot) = self.start(known.0.into())?;
+        self.set_meta(CONFIRMED_BOOT, &codec::encode(&Boot::after(boot, 0)))
+    }
+
+    /// Returns the last number that [`Self::confirm_next_boot`] has prepared.
+    #[doc(hidden)]
+    pub fn confirmed_boot(&self) -> Result<Option<Boot>, StoreError> {
+        self.meta(CONFIRMED_BOOT)
     }
 
     /// Returns the stored list of members, in the encoding of the caller.

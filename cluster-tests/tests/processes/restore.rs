@@ -269,6 +269,39 @@ async fn node_returns_from_such_a_snapshot_although_its_link_comes_up_late() -> 
 }
 
 #[tokio::test]
+#[ignore = "needs root and faketime"]
+async fn boot_number_is_not_repeated_if_the_clock_was_ahead_before_the_snapshot()
+-> anyhow::Result<()> {
+    let mut cluster =
+        Cluster::start_without_dataplane_on(WEFT, (Underlay::create(2)?, None), 2).await?;
+    cluster.create_network(0, "app").await?;
+    cluster[1].stop().await?;
+    let clock = FakeClock::install(&mut cluster[1])?;
+    clock.set(3_600)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    cluster[1].stop().await?;
+    clock.set(0)?;
+    let file = cluster[1].data_dir().join(FILE_NAME);
+    let snapshot = fs::read(&file)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    let put = cluster[1].run_line("table put app t k lost --wait --min-nodes 1");
+    put.await?.done()?;
+    cluster[1].stop().await?;
+    fs::write(&file, snapshot)?;
+    cluster.underlay()?.plug(0, false)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+
+    cluster.underlay()?.plug(0, true)?;
+
+    until_shown(&cluster[1], "table put app t k new", 0, "").await?;
+    until_entries(&cluster, "app", "t", &["k=new"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn damaged_backup_is_refused() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 1).await?;
     let file = back_up(&cluster, 0).await?;
