@@ -302,6 +302,23 @@ impl NameTable {
         Some(found)
     }
 
+    /// Replaces the addresses of a service by those of the client's own endpoint, if that has the same name.
+    ///
+    /// A container can then listen on its name, and check its own health while the service has no ready backend.
+    pub(super) fn prefer_own(&self, name: &str, own: &[EndpointId], found: &mut Vec<IpAddr>) {
+        for endpoint in own.iter().filter_map(|id| self.endpoints.get(*id)) {
+            if let Some(service) = self.services.get(&name_key(endpoint.record.network, name))
+                && found
+                    .iter()
+                    .any(|address| service.addresses.contains(address))
+                && self.endpoints.names(endpoint.record.id).contains(name)
+            {
+                found.retain(|address| !service.addresses.contains(address));
+                found.extend(endpoint.addresses());
+            }
+        }
+    }
+
     /// Returns a network if it exists and the client may resolve names in it.
     pub(super) fn visible(&self, network: NetworkId, client: &DnsClient) -> Option<&NetworkRecord> {
         let record = self.networks.get(&network)?;

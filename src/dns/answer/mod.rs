@@ -10,7 +10,7 @@ use hickory_proto::{
     },
     serialize::binary::{BinDecodable, BinDecoder, BinEncodable},
 };
-use weft_core::services::names::DOMAIN;
+use weft_core::{model::EndpointId, services::names::DOMAIN};
 
 use super::{
     DnsClient, NameTable, Resolvers, Rotation,
@@ -102,7 +102,7 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
         _ if request.metadata.op_code != OpCode::Query => ResponseCode::NotImp,
         [question] => {
             response.queries = vec![question.clone()];
-            match resolve(question, names, context, rules) {
+            match resolve(question, names, context, rules, &[]) {
                 Resolution::Records(records) => {
                     response.metadata.authoritative = true;
                     response.add_answers(records);
@@ -150,17 +150,18 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
 }
 
 /// Answers a query if it is for the name or the address of an endpoint that the client sees, or for a name that no other server
-/// may answer.
+/// may answer. `own` has the endpoints of the client.
 pub(super) fn answer_if_known(
     query: &[u8],
     names: &NameTable,
     context: &QueryContext<'_>,
     rules: SearchRules<'_>,
+    own: &[EndpointId],
 ) -> Option<Vec<u8>> {
     let Some(request) = standard_query(query) else {
         return reject_if_reserved(query, names, context);
     };
-    let (code, records) = match resolve(request.queries.first()?, names, context, rules) {
+    let (code, records) = match resolve(request.queries.first()?, names, context, rules, own) {
         Resolution::Records(records) => (ResponseCode::NoError, records),
         Resolution::Reserved(code) => (code, Vec::new()),
         Resolution::NetworkName
@@ -214,7 +215,7 @@ fn reject_if_reserved(
     let question = Query::read(&mut decoder).ok()?;
     if !is_in_domain(question.name())
         && !matches!(
-            resolve(&question, names, context, SearchRules::Plain),
+            resolve(&question, names, context, SearchRules::Plain, &[]),
             Resolution::Reserved(_)
         )
     {
@@ -399,6 +400,7 @@ fn resolve(
     names: &NameTable,
     context: &QueryContext<'_>,
     rules: SearchRules<'_>,
+    own: &[EndpointId],
 ) -> Resolution {
     if !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
         return if is_in_domain(question.name()) {
@@ -415,7 +417,7 @@ fn resolve(
             reverse(prefix.addr(), names, &context.client)
         }
         Some(Ok(_subnet)) => Err(Resolution::Forward(Resolvers::All)),
-        Some(Err(_)) | None => forward(question, names, context, rules),
+        Some(Err(_)) | None => forward(question, names, context, rules, own),
     };
     let data = match found {
         Ok(data) => data,
@@ -438,6 +440,7 @@ fn forward(
     names: &NameTable,
     context: &QueryContext<'_>,
     rules: SearchRules<'_>,
+    own: &[EndpointId],
 ) -> Result<Vec<RData>, Resolution> {
     let is_reserved = is_in_domain(question.name());
     let name = lower_case(question.name()).ok_or(if is_reserved {
@@ -451,7 +454,12 @@ fn forward(
     if rules.is_final(&name) && (found.is_none() || !kind.is_ip_addr()) {
         return Err(Resolution::Reserved(ResponseCode::NXDomain));
     }
-    if let Some(addresses) = found {
+    if let Some(mut addresses) = found {
+        names.prefer_own(
+            without_podman_domain(&name).unwrap_or(&name),
+            own,
+            &mut addresses,
+        );
         // Without a mail server, a client sends mail to the address (RFC 5321 §5.1).
         let is_own_type = kind.is_ip_addr()
             || (kind == RecordType::MX && matches!(rules, SearchRules::Docker(_)));

@@ -448,7 +448,7 @@ fn ask_inside(query: &Message, rules: SearchRules<'_>) -> Option<Message> {
         client: DnsClient::Container([APP].into()),
         ..context(Transport::Udp, &rotation)
     };
-    let bytes = answer_if_known(&query.to_vec().ok()?, &names(), &context, rules)?;
+    let bytes = answer_if_known(&query.to_vec().ok()?, &names(), &context, rules, &[])?;
     Message::from_vec(&bytes).ok()
 }
 
@@ -466,7 +466,7 @@ fn codes_in_dotted(query: &Message) -> [Option<ResponseCode>; 2] {
         QueryOutcome::Ignore | QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient => None,
     };
     [
-        answer_if_known(&query, &names, &context, SearchRules::Docker(&[])),
+        answer_if_known(&query, &names, &context, SearchRules::Docker(&[]), &[]),
         on_host,
     ]
     .map(|bytes| Some(Message::from_vec(&bytes?).unwrap().metadata.response_code))

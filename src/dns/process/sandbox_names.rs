@@ -241,7 +241,8 @@ impl SandboxNames {
             rotation: &self.rotation,
             ttl: self.ttl,
         };
-        answer_if_known(query, &self.table.borrow(), &context, rules)
+        let own: Vec<EndpointId> = lock(&self.endpoints).keys().copied().collect();
+        answer_if_known(query, &self.table.borrow(), &context, rules, &own)
     }
 
     fn client(&self) -> DnsClient {
