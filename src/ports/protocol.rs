@@ -4,7 +4,7 @@
 //! release, so this part must not change. Only a daemon of the same program sends requests.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     io::{self, IoSlice, IoSliceMut},
     mem::MaybeUninit,
     net::IpAddr,
@@ -46,6 +46,8 @@ pub enum PortsRequest {
     Backends(Name, BackendChoice),
     /// Serves these sockets, and closes all others.
     Configure(PortsConfig),
+    /// Resets the TCP connections to these backends.
+    Reset(BTreeSet<IpAddr>),
     /// Is answered when all earlier requests are in effect.
     Ping,
 }

@@ -13,6 +13,7 @@ mod families;
 mod generated;
 mod host_server;
 mod hosts;
+mod lost_backends;
 mod names;
 mod namespace;
 mod nat;

@@ -29,7 +29,10 @@ use weft_core::{
 use weft_dataplane::{BalancerLayout, Dataplane, KernelBalancer, NamespaceFeature};
 use weft_transport::{RowEvent, Stopped, WatcherEvent};
 
-use super::{KernelAccess, port_process::PortTargets, reply_routes::RoutedSandboxes, until_synced};
+use super::{
+    KernelAccess, lost_backends::LostBackends, port_process::PortTargets,
+    reply_routes::RoutedSandboxes, until_synced,
+};
 use crate::{
     ServiceError,
     context::{
@@ -346,6 +349,7 @@ impl Balancers {
             self.networks.send_modify(|all| all.extend(added));
             let mut task = JoinSet::new();
             task.spawn(self.clone().follow(network, of_network.clone()));
+            task.spawn(LostBackends::new(network, &self.kernel, &self.port_targets).run());
             task
         });
     }
@@ -368,7 +372,7 @@ impl Balancers {
             return;
         };
         let cleared = async {
-            let Some(mut kernel) = self.open(network).await? else {
+            let Some(mut kernel) = self.kernel.balancer(network).await? else {
                 return Ok(());
             };
             if kernel.has_services().await?
@@ -401,13 +405,6 @@ impl Balancers {
     fn adopt_sandboxes(&self, network: NetworkId, routed: &mut RoutedSandboxes) {
         if let Some(dataplane) = self.kernel.dataplane() {
             routed.adopt(dataplane.remembered(network));
-        }
-    }
-
-    async fn open(&self, network: NetworkId) -> io::Result<Option<KernelBalancer>> {
-        match self.kernel.namespace(network)? {
-            Some(namespace) => KernelBalancer::open(namespace).await,
-            None => Ok(None),
         }
     }
 
@@ -506,7 +503,7 @@ impl Balancers {
         state: &mut BalancerState,
     ) -> io::Result<()> {
         if state.kernel.is_none()
-            && let Some(mut kernel) = self.open(network).await?
+            && let Some(mut kernel) = self.kernel.balancer(network).await?
             && let Ok(Some(record)) = self.kernel.handle.record(NETWORKS, network).await
         {
             kernel.listen(&shared.tampered).await?;

@@ -8,6 +8,7 @@ mod effect;
 mod host_endpoints;
 mod hosts;
 mod labelled;
+mod lost_backends;
 mod port_guard;
 mod port_process;
 pub mod port_users;
@@ -44,7 +45,7 @@ use weft_core::{
     tables::SERVICES,
     watch::EntryScope,
 };
-use weft_dataplane::{Dataplane, OpenSandbox};
+use weft_dataplane::{Dataplane, KernelBalancer, OpenSandbox};
 use weft_dns::InstalledRoutes;
 use weft_ports::ProcessPlace;
 use weft_raft::Raft;
@@ -101,6 +102,14 @@ struct KernelAccess {
 }
 
 impl KernelAccess {
+    /// Returns `None` while this host has no endpoint in the network.
+    async fn balancer(&self, network: NetworkId) -> io::Result<Option<KernelBalancer>> {
+        match self.namespace(network)? {
+            Some(namespace) => KernelBalancer::open(namespace).await,
+            None => Ok(None),
+        }
+    }
+
     fn dataplane(&self) -> Option<&dyn Dataplane> {
         self.settings.get().map(|(dataplane, _)| &**dataplane)
     }

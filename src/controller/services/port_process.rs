@@ -1,6 +1,13 @@
 //! Keeps the process `weft-ports` of one network in step with the sockets and backends. It sends only what has changed.
 
-use std::{collections::BTreeMap, io, net::IpAddr, os::fd::AsFd, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+    os::fd::AsFd,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::Notify,
@@ -22,6 +29,8 @@ pub(super) struct PortTargets {
     /// The addresses of this host in the network.
     pub(super) host: Vec<IpAddr>,
     pub(super) backends: BTreeMap<Name, Arc<BackendChoice>>,
+    /// The backends whose connections must end.
+    pub(super) lost: BTreeSet<IpAddr>,
 }
 
 /// The desired state of a process.
@@ -46,6 +55,7 @@ struct ConnectedProcess {
     process: PortsProcess,
     namespace: SandboxId,
     config: PortsConfig,
+    lost: BTreeSet<IpAddr>,
     backends: BTreeMap<Name, Arc<BackendChoice>>,
 }
 
@@ -81,6 +91,7 @@ impl NetworkProcess {
             process: process.await?,
             namespace: input.namespace.id,
             config: PortsConfig::default(),
+            lost: BTreeSet::new(),
             backends: BTreeMap::new(),
         };
         connected.update(input).await?;
@@ -100,6 +111,11 @@ impl ConnectedProcess {
             host: input.targets.host.clone(),
             replaced: input.replaced.clone(),
         };
+        let lost = &input.targets.lost - &self.lost;
+        if !lost.is_empty() {
+            self.process.send(&PortsRequest::Reset(lost), None).await?;
+        }
+        self.lost.clone_from(&input.targets.lost);
         let mut backends = BTreeMap::new();
         for SocketTarget { service, .. } in &config.sockets {
             if let Some(choice) = input.targets.backends.get(service)

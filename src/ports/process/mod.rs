@@ -3,6 +3,7 @@
 mod capacity;
 mod files;
 mod relay;
+mod resets;
 mod sources;
 mod tcp;
 mod udp;
@@ -33,6 +34,7 @@ use self::{
     capacity::Capacity,
     files::{ProcessFiles, ProcessRole},
     relay::Relay,
+    resets::BackendResets,
     sources::SourceRules,
     udp::UdpFlows,
 };
@@ -62,6 +64,7 @@ struct SharedState {
     relay: Relay,
     /// Connections outlive their port.
     connections: RefCell<JoinSet<()>>,
+    resets: BackendResets,
 }
 
 /// The backends of a service.
@@ -175,6 +178,7 @@ impl PortsServer {
             flows: UdpFlows::default(),
             relay: Relay::new()?,
             connections: RefCell::default(),
+            resets: BackendResets::default(),
         };
         Ok(Self {
             shared: Rc::new(shared),
@@ -206,6 +210,7 @@ impl PortsServer {
                     self.set_backends(service, choice).await?;
                 }
                 Ok(PortsRequest::Configure(config)) => self.configure(config).await?,
+                Ok(PortsRequest::Reset(backends)) => self.shared.resets.notify(&backends),
                 Ok(PortsRequest::Ping) => {
                     let pong = PortsReport::Pong(limits::take_counts());
                     let sent = timeout(WRITE_WITHIN, protocol::send(daemon, &pong, None)).await;

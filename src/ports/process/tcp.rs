@@ -58,7 +58,17 @@ pub(super) fn listen(
 async fn serve(stream: TcpStream, client: SocketAddr, route: PortRoute, shared: Rc<SharedState>) {
     // Boxed, so that an idle connection does not keep the memory of this step.
     if let Some(backend) = Box::pin(connect(client, &route, &shared)).await {
-        if shared.relay.run(&stream, &backend).await.is_err() {
+        // Without a peer, the relay ends by itself.
+        let lost = backend
+            .peer_addr()
+            .map(|peer| shared.resets.subscribe(peer.ip()))
+            .unwrap_or_default();
+        let has_failed = tokio::select! {
+            biased;
+            relayed = shared.relay.run(&stream, &backend) => relayed.is_err(),
+            () = lost.notified() => true,
+        };
+        if has_failed {
             reset(&stream);
             reset(&backend);
         }

@@ -3,6 +3,7 @@
 mod host_echoes;
 mod port_rules;
 mod reply_routes;
+mod resets;
 pub(super) mod routes;
 pub(super) mod rules;
 pub(super) mod settings;
