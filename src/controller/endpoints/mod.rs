@@ -12,6 +12,7 @@ pub(super) mod properties;
 pub(super) mod publish;
 mod repair;
 pub(super) mod sandboxes;
+mod separate_volumes;
 mod taps;
 
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
@@ -54,6 +55,7 @@ pub struct Endpoints {
     lost: sandboxes::LostSandboxes,
     ignored: Arc<ignored::IgnoredInputs>,
     _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
+    _separate_volumes: Arc<separate_volumes::SeparateVolumes>,
 }
 
 impl Endpoints {
@@ -81,6 +83,12 @@ impl Endpoints {
             host_guard: host_guard.clone(),
             policies: policies.clone(),
             lost: sandboxes::LostSandboxes::default(),
+            _separate_volumes: context
+                .faults()
+                .register(separate_volumes::SeparateVolumes {
+                    context: context.clone(),
+                    handle: parts.handle.clone(),
+                }),
             _duplicate_macs: context.faults().register(duplicate_macs::DuplicateMacs {
                 context: context.clone(),
                 handle: parts.handle.clone(),
@@ -442,7 +450,13 @@ impl Endpoints {
             mtu::check_join(&self.context, &self.handle, &network).await?;
         }
         if !before.joined {
-            check_plain_join(&self.context, &self.handle, before.record.network).await?;
+            check_plain_join(
+                &self.context,
+                &self.handle,
+                &self.store,
+                before.record.network,
+            )
+            .await?;
         }
         let joined = driver.join(&before.record).await?;
         if !joined.gateways.is_empty()

@@ -129,7 +129,9 @@ impl FaultSource for PathFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let found = async move {
             let mut found = faults(&self.0.paths().await?, inputs.members);
-            found.extend(self.divided_networks(inputs).await?);
+            for has_nat in [true, false] {
+                found.extend(self.divided_networks(inputs, has_nat).await?);
+            }
             Ok(found)
         };
         found.boxed()
@@ -137,12 +139,21 @@ impl FaultSource for PathFaults {
 }
 
 impl PathFaults {
-    /// Finds the plain networks that had endpoints on both sides before there was a NAT.
-    async fn divided_networks(&self, inputs: FaultInputs<'_>) -> Result<Vec<NodeFault>, Stopped> {
+    /// Finds the plain networks with endpoints on both sides of a NAT, or of another obstacle, which may pass.
+    async fn divided_networks(
+        &self,
+        inputs: FaultInputs<'_>,
+        has_nat: bool,
+    ) -> Result<Vec<NodeFault>, Stopped> {
         let plan = self.0.path_plan().borrow().clone();
         let is_cut_off = |named: &&NamedMember| {
             let tunnel = plan.tunnels.get(&named.member.node);
-            tunnel.is_some_and(|tunnel| tunnel.has_nat && tunnel.is_needed())
+            tunnel.is_some_and(|tunnel| tunnel.has_nat == has_nat && tunnel.is_needed())
+        };
+        let (obstacle, severity) = if has_nat {
+            ("NAT", Severity::Problem)
+        } else {
+            ("a firewall or a missing route", Severity::Warning)
         };
         let cut_off: Vec<_> = inputs.members.iter().filter(is_cut_off).collect();
         let own = inputs.members.iter().find(|named| named.member.ours);
@@ -160,10 +171,10 @@ impl PathFaults {
             }
             let name = &network.name;
             let message = format!(
-                "network {name} is not encrypted, and its packets cannot pass NAT between this node and {}",
+                "network {name} is not encrypted, and its packets cannot pass {obstacle} between this node and {}",
                 names(&others)
             );
-            let fault = FaultCode::Path.fault(Severity::Problem, subject(&others), message);
+            let fault = FaultCode::Path.fault(severity, subject(&others), message);
             found.push(fault.with_remedy(": ", format!("run `weft network encrypt {name}`")));
         }
         Ok(found)

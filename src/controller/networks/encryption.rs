@@ -177,10 +177,13 @@ pub(crate) fn is_plain(network: &NetworkRecord) -> bool {
     network.driver.as_str() == OVERLAY && !is_encrypted(&network.options)
 }
 
-/// Refuses a new endpoint in a plain overlay network if another one is on a node that this node reaches only through a tunnel.
+/// Refuses the first endpoint of this node in a plain overlay network if another one is beyond a NAT.
+///
+/// Any other obstacle may pass, and so may one in a network that this node has used. The status reports these.
 pub(crate) async fn check_plain_join(
     context: &Context,
     handle: &Handle,
+    store: &LocalStore,
     network: NetworkId,
 ) -> Result<(), ControllerError> {
     let plan = handle.path_plan().borrow().clone();
@@ -193,21 +196,25 @@ pub(crate) async fn check_plain_join(
     }
     let peers = handle.rows(OVERLAY_PEERS.of(network.id)).await?;
     let mut owners = peers.iter().filter_map(|row| plan.tunnels.get(&row.owner));
-    let Some(tunnel) = owners.find(|tunnel| tunnel.is_needed()) else {
+    let Some(tunnel) = owners.find(|tunnel| tunnel.has_nat && tunnel.is_needed()) else {
         return Ok(());
     };
+    let containers = store.access(|store| store.containers()).await?;
+    let mut former = containers
+        .values()
+        .flat_map(|container| &container.addresses);
+    if peers.iter().any(|row| row.owner == context.node())
+        || former.any(|(of, _)| *of == network.id)
+    {
+        return Ok(());
+    }
     let Some(node) = context.admitted_names().await?.remove(&tunnel.card.node) else {
         return Ok(());
-    };
-    let obstacle = if tunnel.has_nat {
-        "NAT"
-    } else {
-        "a firewall or a missing route"
     };
     let name = network.name;
     Err(ControllerError::Named {
         text: format!(
-            "network {name} is not encrypted, and its packets cannot pass {obstacle} between this node and {node}: run `weft network encrypt {name}`"
+            "network {name} is not encrypted, and its packets cannot pass NAT between this node and {node}: run `weft network encrypt {name}`"
         ),
         error: Box::new(ControllerError::CannotEncrypt {
             network: name,

@@ -78,6 +78,8 @@ pub enum FaultCode {
     Tunnel,
     /// The entries of a network do not arrive, so this node refuses to read its tables.
     NotSynced,
+    /// A service of a Compose file runs on several hosts, each with a volume of its own.
+    SeparateVolumes,
 }
 
 /// The object that has a fault.
@@ -172,7 +174,7 @@ impl FaultCode {
             Self::Wireguard | Self::NotRouted => Check::Kernel,
             Self::UdpBlocked => Check::Gossip,
             Self::Clock | Self::TimeDisputed => Check::Clock,
-            Self::Names => Check::Names,
+            Self::Names | Self::SeparateVolumes => Check::Names,
             Self::DaemonAway => Check::Members,
             Self::RouteOverlap => Check::Routes,
             Self::Tunnel => Check::Tunnels,

@@ -31,6 +31,12 @@ pub const NETWORK: &str = "weft.network";
 /// `false` excludes a container from the probes of the diagnosis.
 #[doc(hidden)]
 pub const PROBE: &str = "weft.probe";
+/// `true` states that a container with a volume is meant to run on several hosts.
+#[doc(hidden)]
+pub const REPLICAS: &str = "weft.replicas";
+/// Added for the other containers of Compose with a volume: `PROJECT/SERVICE`.
+#[doc(hidden)]
+pub const STATEFUL: &str = "weft.compose.stateful";
 /// Replaces labels that exceed [`LABELS_MAX`].
 const TOO_LARGE: &str = "weft.too-large";
 /// The name of a container's service in its Compose file.
@@ -154,7 +160,25 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         );
         chosen.extend(has_default_name.then(|| (DEFAULT_NAME.to_owned(), String::new())));
     }
+    if let Some(service) = all.get(STATEFUL) {
+        let service = service.chars().take(2 * PROJECT_MAX);
+        chosen.insert(STATEFUL.to_owned(), service.collect());
+    }
     chosen
+}
+
+/// Adds [`STATEFUL`] to all labels of a container that writes to a volume.
+#[doc(hidden)]
+pub fn mark_stateful(all: &mut ContainerLabels) {
+    let is_replica = all.iter().any(|(key, value)| {
+        key.eq_ignore_ascii_case(REPLICAS) && value.trim().eq_ignore_ascii_case("true")
+    });
+    if let Some(project) = all.get(COMPOSE_PROJECT)
+        && let Some(service) = all.get(COMPOSE_SERVICE)
+        && !is_replica
+    {
+        all.insert(STATEFUL.to_owned(), format!("{project}/{service}"));
+    }
 }
 
 /// Replaces valid ranges by their ports, because release 0.3.0 reads no ranges.

@@ -12,7 +12,7 @@ use weft::{
 use super::{HOME, until_healthy};
 use crate::{
     WEFT, join,
-    servers::{create_network, weft},
+    servers::{create_network, until_reported, weft},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,6 +32,28 @@ async fn plain_network_refuses_the_endpoint_until_it_is_encrypted() -> anyhow::R
     let home = join(&cluster, HOME, "app", "home").await?;
     home.until_reaches(&public).await?;
     until_healthy(&cluster).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn cut_link_without_nat_is_reported_and_refuses_no_endpoint() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "").await?;
+    let far = join(&cluster, 2, "app", "far").await?;
+    let other = cluster.underlay()?.address(2).to_string();
+    cluster
+        .host(1)?
+        .ip(&["route", "add", "blackhole", &other])?;
+    cluster.until_path(1, 2, "relayed").await?;
+
+    let near = join(&cluster, 1, "app", "near").await?;
+
+    until_reported(&cluster[1], "cannot pass a firewall or a missing route").await?;
+    cluster
+        .host(1)?
+        .ip(&["route", "delete", "blackhole", &other])?;
+    near.until_reaches(&far).await?;
     cluster.end().await
 }
 
