@@ -8,3 +8,4 @@ mod own_labels;
 pub mod podman;
 #[doc(hidden)]
 pub mod podman_health;
+mod volumes;

@@ -88,6 +88,11 @@ impl OwnLabels {
         self.keys.as_ref()
     }
 
+    /// Returns the value of a label that counts.
+    pub(super) fn get(&self, key: &str) -> Option<&String> {
+        self.labels.get(key)
+    }
+
     /// Returns whether the labels of the image were known.
     pub(super) fn is_verified(&self) -> bool {
         self.ignored.unverified.is_empty()

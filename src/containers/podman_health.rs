@@ -22,10 +22,16 @@ use weft_api::{
     client::{Client, ClientError},
     http::{Exit, services::UpdateEndpoint},
 };
-use weft_core::model::{ContainerLabels, EndpointId};
+use weft_core::{
+    model::{ContainerLabels, EndpointId},
+    services::labels::mark_stateful,
+};
 use weft_transport::clock::wall;
 
-use super::own_labels::{OwnLabels, with_exposed_port};
+use super::{
+    own_labels::{OwnLabels, with_exposed_port},
+    volumes::has_state,
+};
 
 /// The only argument of the process. Its input is a `FollowedContainer`.
 pub const ARGUMENT: &str = "--internal-podman-health";
@@ -73,7 +79,7 @@ impl FollowedContainer {
         let inspected = self.inspect().await;
         let mut own = own_labels(&inspected).await;
         own.set_shares_bridge(inspected["NetworkSettings"]["Networks"]["podman"].is_object());
-        let labels = own.report(&self.unapplied_options);
+        let mut labels = own.report(&self.unapplied_options);
         let ports = [
             &inspected["Config"]["ExposedPorts"],
             &inspected["NetworkSettings"]["Ports"],
@@ -88,6 +94,9 @@ impl FollowedContainer {
             || labels
                 .keys()
                 .any(|key| key.to_ascii_lowercase().starts_with("weft."));
+        if Vec::deserialize(&inspected["Mounts"]).is_ok_and(|mounts| has_state(&mounts)) {
+            mark_stateful(&mut labels);
+        }
         let mut update = UpdateEndpoint {
             labels: Some(with_exposed_port(labels, exposed)),
             healthy: Some(is_ready(&inspected)),

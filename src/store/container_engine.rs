@@ -32,6 +32,9 @@ const FIXED: TableDefinition<'_, &[u8], ()> = TableDefinition::new("weft_fixed_a
 /// Sandboxes by endpoint.
 const SANDBOXES: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("weft_sandboxes");
 
+/// The only row has the [`EngineNotes`].
+const NOTES: TableDefinition<'_, (), &[u8]> = TableDefinition::new("weft_engine_notes");
+
 /// The last start of a version that updates [`FORMER`].
 const FORMER_AS_OF: &str = "former_as_of";
 
@@ -59,6 +62,19 @@ pub struct StoredSandbox {
     pub path: String,
 }
 
+/// What a node knows about its engine, and needs when the engine cannot show it.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+#[non_exhaustive]
+pub struct EngineNotes {
+    /// The directory of the engine's data.
+    pub data_root: Option<String>,
+    /// The networks of the Compose projects that have run on this host, each with whether the project has used it here.
+    pub of_projects: BTreeMap<NetworkId, bool>,
+    /// Pools that are no subnet of their Weft network, each with the engine's id of its network.
+    pub other_pools: BTreeMap<Prefix, String>,
+}
+
 /// Creates the tables if they do not exist.
 pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(NETWORKS)?;
@@ -66,6 +82,7 @@ pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), Storag
     transaction.open_table(FORMER)?;
     transaction.open_table(FIXED)?;
     transaction.open_table(SANDBOXES)?;
+    transaction.open_table(NOTES)?;
     Ok(())
 }
 
@@ -112,6 +129,26 @@ pub(super) fn remember_former(
 }
 
 impl Store {
+    /// Returns the notes about the engine.
+    #[doc(hidden)]
+    pub fn engine_notes(&self) -> Result<EngineNotes, StoreError> {
+        self.read(|transaction| {
+            let found = transaction.open_table(NOTES)?.get(())?;
+            let found = found.map(|bytes| codec::decode(bytes.value()));
+            Ok(found.transpose()?.unwrap_or_default())
+        })
+    }
+
+    /// Replaces the notes about the engine.
+    #[doc(hidden)]
+    pub fn set_engine_notes(&self, notes: &EngineNotes) -> Result<(), StoreError> {
+        self.write(|transaction| {
+            let mut table = transaction.open_table(NOTES)?;
+            table.insert((), codec::encode(notes).as_slice())?;
+            Ok(())
+        })
+    }
+
     /// Returns the Weft network of each engine network.
     pub fn engine_networks(&self) -> Result<BTreeMap<String, NetworkId>, StoreError> {
         self.read(|transaction| {

@@ -52,7 +52,7 @@ use crate::core::{
     wire::codec,
 };
 
-pub use container_engine::{FormerAddress, StoredSandbox};
+pub use container_engine::{EngineNotes, FormerAddress, StoredSandbox};
 pub use containers::StoredContainer;
 pub use endpoints::EndpointIndex;
 pub use error::StorageFault;

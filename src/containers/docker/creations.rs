@@ -18,6 +18,8 @@ use weft_core::model::{NetworkId, Prefix};
 
 /// How long an offer or a rejection is kept for a network that the engine does not list.
 const KEPT: Duration = Duration::from_secs(60);
+/// How long the time of a removal is kept.
+const REMOVAL_KEPT: Duration = Duration::from_hours(24);
 /// Time after which a creation no longer counts as in progress. It usually takes milliseconds.
 const CREATION_MAX: Duration = Duration::from_secs(3);
 
@@ -39,6 +41,12 @@ struct CreationState {
     rejections: BTreeMap<String, CreationRejection>,
     /// Prefixes from which the engine will take the subnets of its next bridges.
     next_bridges: Vec<Prefix>,
+    /// When the missing copies were removed.
+    removed: BTreeMap<NetworkId, Instant>,
+    /// The subnets of the copy that this node is creating.
+    copying: Vec<Prefix>,
+    /// Whether the engine locks the name of a network during the creation.
+    has_name_locks: bool,
 }
 
 #[derive(Debug)]
@@ -55,6 +63,8 @@ struct PoolOffer {
 struct CreationRejection {
     subnets: Vec<Prefix>,
     reason: String,
+    /// `false` if the next attempt may succeed.
+    is_final: bool,
     since: Instant,
 }
 
@@ -123,6 +133,43 @@ impl Creations {
         offer.is_some_and(|offer| offer.is_automatic)
     }
 
+    /// Returns whether Weft has chosen a subnet for a network whose name it will know soon.
+    pub(super) fn is_undecided(&self, subnet: Prefix) -> bool {
+        let state = self.lock();
+        let is_rejected = state
+            .rejections
+            .values()
+            .any(|rejection| rejection.is_final && rejection.subnets.contains(&subnet));
+        // The engine keeps a pool that overlaps a route, and requests another one.
+        state.offers.get(&subnet).is_some_and(|offer| {
+            offer.is_automatic
+                && !is_rejected
+                && (offer.is_created || offer.since.elapsed() < CREATION_MAX)
+        })
+    }
+
+    /// Returns whether this node is creating a copy with a subnet.
+    pub(super) fn is_copying(&self, subnet: Prefix) -> bool {
+        self.lock().copying.contains(&subnet)
+    }
+
+    pub(super) fn set_copying(&self, subnets: Vec<Prefix>) {
+        self.lock().copying = subnets;
+    }
+
+    pub(super) fn has_name_locks(&self) -> bool {
+        self.lock().has_name_locks
+    }
+
+    pub(super) fn set_has_name_locks(&self, has_name_locks: bool) {
+        self.lock().has_name_locks = has_name_locks;
+    }
+
+    /// Returns when the copy of a network was removed; `None` if that was long ago.
+    pub(super) fn removed_at(&self, network: NetworkId) -> Option<Instant> {
+        self.lock().removed.get(&network).copied()
+    }
+
     /// Returns whether a user is creating a network.
     pub(super) fn is_busy(&self) -> bool {
         let state = self.lock();
@@ -143,17 +190,21 @@ impl Creations {
     /// Notes that a copy was created or removed.
     pub(super) fn set_missing(&self, network: NetworkId, is_missing: bool) {
         let mut state = self.lock();
-        match is_missing {
-            true => state.settled.remove(&network),
-            false => state.settled.insert(network),
-        };
+        if is_missing {
+            state.settled.remove(&network);
+            state.removed.retain(|_, at| at.elapsed() < REMOVAL_KEPT);
+            state.removed.insert(network, Instant::now());
+        } else {
+            state.settled.insert(network);
+        }
     }
 
     /// Notes why containers cannot use a network of the engine.
-    pub(super) fn reject(&self, id: &str, subnets: Vec<Prefix>, reason: String) {
+    pub(super) fn reject(&self, id: &str, subnets: Vec<Prefix>, reason: String, is_final: bool) {
         let rejection = CreationRejection {
             subnets,
             reason,
+            is_final,
             since: Instant::now(),
         };
         self.lock().rejections.insert(id.to_owned(), rejection);
@@ -166,17 +217,19 @@ impl Creations {
         state.offers.retain(|subnet, _| !subnets.contains(subnet));
     }
 
-    /// Returns why containers cannot use a network of the engine.
-    pub(super) fn rejection_of(&self, id: &str) -> Option<String> {
-        Some(self.lock().rejections.get(id)?.reason.clone())
+    /// Returns why containers cannot use a network of the engine. A reason that may pass counts only if the container `is_late`.
+    pub(super) fn rejection_of(&self, id: &str, is_late: bool) -> Option<String> {
+        let state = self.lock();
+        let found = state.rejections.get(id)?;
+        (found.is_final || is_late).then(|| found.reason.clone())
     }
 
-    /// Returns why containers cannot use a subnet.
-    pub(super) fn rejection_of_subnet(&self, subnet: Prefix) -> Option<String> {
+    /// The same for a subnet.
+    pub(super) fn rejection_of_subnet(&self, subnet: Prefix, is_late: bool) -> Option<String> {
         let state = self.lock();
         let mut rejections = state.rejections.values();
-        let found = rejections.find(|rejection| rejection.subnets.contains(&subnet));
-        Some(found?.reason.clone())
+        let found = rejections.find(|rejection| rejection.subnets.contains(&subnet))?;
+        (found.is_final || is_late).then(|| found.reason.clone())
     }
 
     /// Forgets old rejections and old offers, except for the subnets of networks that still wait in the engine.

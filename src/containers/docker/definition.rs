@@ -20,6 +20,8 @@ pub(super) const NETWORK_OPTION: &str = "weft.network";
 pub(super) const RESERVED_OPTION: &str = "weft.reserved";
 /// Driver option with the beginning of the names of containers' interfaces.
 pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
+/// Driver option of an endpoint with its MAC address. Docker 25 to 28 ignore the usual setting when they connect an existing container.
+pub(super) const MAC_OPTION: &str = "weft.mac";
 /// Options that newer engines add themselves.
 const ADDED_BY_ENGINE: [&str; 2] = [
     "com.docker.network.enable_ipv4",
@@ -88,6 +90,11 @@ impl NetworkDefinition {
             remove_options: removed.collect(),
         })
     }
+}
+
+/// Returns the Compose project that has created a network.
+pub(super) fn project_of(network: &NetworkRecord) -> Option<String> {
+    NetworkDefinition::of(network)?.labels.remove(PROJECT_LABEL)
 }
 
 /// Returns the beginning of the names of containers' interfaces, if an option sets it.
@@ -160,9 +167,7 @@ pub(super) fn needs_encryption(network: &NetworkRecord, options: &TextOptions) -
 /// Describes a difference to the existing network, with the remedy.
 pub(super) fn describe_difference(network: &NetworkRecord, difference: &str) -> String {
     let name = &network.name;
-    let is_of_compose = NetworkDefinition::of(network)
-        .is_some_and(|definition| definition.labels.contains_key(PROJECT_LABEL));
-    let removal = if is_of_compose {
+    let removal = if project_of(network).is_some() {
         format!(
             "run `docker compose down` on every host, then `weft network rm {name}`, then `docker compose up`"
         )

@@ -22,7 +22,7 @@ use weft_core::{
     },
 };
 use weft_raft::Raft;
-use weft_store::{StoredContainer, StoredEndpoint};
+use weft_store::{EngineNotes, StoredContainer, StoredEndpoint};
 
 use crate::{
     AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints, EngineEndpoint,
@@ -119,6 +119,29 @@ impl EngineEndpoints {
         let id = id.to_owned();
         self.store
             .access(move |store| store.remove_engine_network(&id))
+            .await
+    }
+
+    /// Returns the notes about the engine.
+    #[doc(hidden)]
+    pub async fn notes(&self) -> Result<EngineNotes, ControllerError> {
+        self.store.access(|store| store.engine_notes()).await
+    }
+
+    /// Changes the notes about the engine. Only one task may call it.
+    #[doc(hidden)]
+    pub async fn change_notes(
+        &self,
+        change: impl FnOnce(&mut EngineNotes),
+    ) -> Result<(), ControllerError> {
+        let before = self.notes().await?;
+        let mut notes = before.clone();
+        change(&mut notes);
+        if notes == before {
+            return Ok(());
+        }
+        self.store
+            .access(move |store| store.set_engine_notes(&notes))
             .await
     }
 

@@ -1,7 +1,7 @@
 //! Adopts the networks that users create in the engine: finds or creates the cluster's network for each one.
 //!
-//! **Invariant:** containers can use a network of the engine only after its adoption, which requires that the cluster's network has
-//! its subnets. So no container gets an address of a subnet that has lost against the network of another host.
+//! **Invariant:** containers can use a network of the engine only after its adoption, and get addresses of the cluster's network. So
+//! none gets an address of a subnet that has lost against the network of another host.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -71,13 +71,14 @@ impl EngineFollower {
         let mut is_complete = true;
         for network in &new {
             if let Err(error) = Box::pin(self.adopt(network, lists)).await {
-                is_complete &= matches!(error, AdoptionError::Rejected(_));
+                let is_final = matches!(error, AdoptionError::Rejected(_));
+                is_complete &= is_final;
                 let problem = format!(
                     "containers cannot use the Docker network {}: {error}",
                     network.name
                 );
                 self.creations
-                    .reject(&network.id, network.subnets(), problem.clone());
+                    .reject(&network.id, network.subnets(), problem.clone(), is_final);
                 problems.push(problem);
             }
         }
@@ -120,7 +121,11 @@ impl EngineFollower {
                 .encrypt(record.name.as_str())
                 .await?;
         }
-        if !other_subnets(network, &record).is_empty() {
+        let other_pools = other_subnets(network, &record);
+        if !other_pools
+            .iter()
+            .all(|pool| self.creations.is_automatic(*pool))
+        {
             return self.replace(network, &record).await;
         }
         // Engine 20.10 accepts a name twice if Weft creates its copy at the same time.
@@ -139,6 +144,16 @@ impl EngineFollower {
         }
         // The first container makes the engine create a bridge.
         self.reserve_subnets_of(&record, &lists.listed).await;
+        let noted = self.controller.engine.change_notes(|notes| {
+            let pools = other_pools.iter().map(|pool| (*pool, network.id.clone()));
+            notes.other_pools.extend(pools);
+            if network.name == record.name.as_str()
+                && definition_of(network).is_of_same_project(&record)
+            {
+                notes.of_projects.insert(record.id, true);
+            }
+        });
+        noted.await?;
         self.controller
             .engine
             .put_network(&network.id, record.id)
@@ -271,7 +286,7 @@ impl EngineFollower {
             record.name
         );
         self.creations
-            .reject(&network.id, network.subnets(), reason);
+            .reject(&network.id, network.subnets(), reason, true);
         let path = format!("/networks/{}", network.id);
         self.client
             .delete(&path)
@@ -319,7 +334,7 @@ fn request_for(network: &EngineNetwork, name: Name) -> CreateNetwork {
     }
 }
 
-fn definition_of(network: &EngineNetwork) -> NetworkDefinition {
+pub(super) fn definition_of(network: &EngineNetwork) -> NetworkDefinition {
     let configs = || network.ipam.config.iter();
     let ranges = configs()
         .filter_map(IpamConfig::range)

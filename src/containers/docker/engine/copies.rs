@@ -22,7 +22,10 @@ struct CreatedNetwork {
 
 impl EngineFollower {
     /// Creates the missing copies; returns whether all that are possible exist.
-    pub(super) async fn create_missing(&mut self, lists: &NetworkLists) -> bool {
+    pub(super) async fn create_missing(
+        &mut self,
+        lists: &NetworkLists,
+    ) -> Result<bool, ReconcileError> {
         let namesake = |record: &NetworkRecord| {
             let mut listed = lists.listed.iter();
             listed.find(|network| network.name == record.name.as_str())
@@ -32,6 +35,8 @@ impl EngineFollower {
             .filter(|record| namesake(record).is_some() || !is_usable(record));
         self.creations
             .set_settled(settled.map(|record| record.id).collect());
+        let missing = lists.records().filter(|record| namesake(record).is_none());
+        let left_to_compose = self.left_to_compose(missing.collect()).await?;
         let mut all = true;
         for state in &lists.wanted {
             let record = &state.network;
@@ -64,9 +69,14 @@ impl EngineFollower {
                         other.driver
                     ))
                 }
-                // Compose may be creating or replacing this network, and would fail.
-                None if definition.is_some()
-                    && (self.creations.is_busy() || self.removals.is_pending()) =>
+                None if left_to_compose.contains(&record.id) => None,
+                // Compose may be creating or replacing this network, or a new network has its subnet as a pool.
+                None if (definition.is_some() && self.creations.is_busy())
+                    || self.removals.may_be_replaced(record.id)
+                    || record
+                        .subnets
+                        .iter()
+                        .any(|subnet| self.creations.is_undecided(subnet.prefix)) =>
                 {
                     all = false;
                     None
@@ -86,7 +96,7 @@ impl EngineFollower {
             }
             self.controller.engine.report_problem(record.id, problem);
         }
-        all
+        Ok(all)
     }
 
     /// Creates a network in the engine for a network of the cluster.
@@ -115,11 +125,15 @@ impl EngineFollower {
             options: definition.options,
             labels: definition.labels,
         };
-        let created: CreatedNetwork = self.client.post("/networks/create", &request).await?;
-        if let Some(id) = created.id {
-            self.removals.handle_creation(&id);
+        let subnets: Vec<Prefix> = record.subnets.iter().map(|subnet| subnet.prefix).collect();
+        self.creations.set_copying(subnets.clone());
+        let created = self
+            .client
+            .post::<CreatedNetwork>("/networks/create", &request)
+            .await;
+        self.creations.set_copying(Vec::new());
+        if let Some(id) = created?.id {
             self.controller.engine.put_network(&id, record.id).await?;
-            let subnets: Vec<Prefix> = record.subnets.iter().map(|subnet| subnet.prefix).collect();
             self.creations.accept(&id, &subnets);
             self.creations
                 .set_missing(record.id, name != record.name.as_str());

@@ -67,6 +67,11 @@ impl EngineVersion {
         self.experimental || self.release() >= Some((27, 0))
     }
 
+    /// Returns whether it locks the name of a network during the creation.
+    pub(super) fn locks_network_names(&self) -> bool {
+        self.release() >= Some((25, 0))
+    }
+
     /// Returns whether it gives the containers of an internal bridge a gateway.
     pub(super) fn has_internal_gateways(&self) -> bool {
         self.release().is_some_and(|release| release < (25, 0))
@@ -115,6 +120,7 @@ pub(super) struct EngineInfo {
     /// Empty unless they are configured.
     #[serde(deserialize_with = "null_as_default")]
     pub(super) default_address_pools: Vec<BridgePool>,
+    pub(super) docker_root_dir: Option<String>,
 }
 
 #[derive(Deserialize, Clone, Debug, Default)]

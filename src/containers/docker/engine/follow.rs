@@ -7,7 +7,7 @@ use std::{
 
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 use weft_controller::{Controller, EndpointNames, EngineView, ListedNetwork};
 use weft_core::model::{NetworkId, NetworkRecord};
@@ -21,14 +21,17 @@ use super::{
     dns_probe::DnsProbe,
     engine_checks::{EngineInfo, EngineVersion},
     events::{ContainerEndpoints, EventMessage, Place, WAITING_MAX, read_events},
+    failed_starts::{FailedStarts, StartSignals},
     listing::{EngineEvent, EngineNetwork},
     names::{ContainerCache, OldNames},
     new_endpoints::NewEndpoints,
+    other_pools::OtherPools,
     process::EngineProcess,
     readiness::ContainerReadiness,
     removals::NetworkRemovals,
+    requests::{FollowerRequest, FollowerRequests},
     unused_addresses::UnusedAddresses,
-    uplinks::{ContainerUplinks, UplinkRequests},
+    uplinks::ContainerUplinks,
 };
 use crate::docker::creations::Creations;
 
@@ -39,8 +42,6 @@ const EVENTS: &str =
 const FULL_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until an incomplete reconciliation is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time between the removal of a network and the creation of a new copy. Compose replaces a network within this time.
-const RESTORE_DELAY: Duration = Duration::from_millis(50);
 
 /// Follows one engine.
 pub(super) struct EngineFollower {
@@ -57,7 +58,9 @@ pub(super) struct EngineFollower {
     pub(super) networks: KnownNetworks,
     pub(super) removals: NetworkRemovals,
     pub(super) uplinks: ContainerUplinks,
-    pub(super) uplink_requests: UplinkRequests,
+    pub(super) other_pools: OtherPools,
+    pub(super) requests: FollowerRequests,
+    pub(super) start_signals: StartSignals,
     /// The restricting options that these networks have in addition to their Weft networks.
     pub(super) unapplied_options: BTreeMap<String, Vec<String>>,
     /// The pools from which the engine takes the subnets of its bridges.
@@ -101,6 +104,15 @@ impl EngineFollower {
         let events = self.client.lines(EVENTS).await?;
         tracing::info!(engine = %self.client.address(), "following the Docker engine");
         let host: EngineInfo = self.client.get("/info").await?;
+        let engine = &self.controller.engine;
+        if let Err(error) = engine
+            .change_notes(|notes| notes.data_root = host.docker_root_dir)
+            .await
+        {
+            tracing::debug!(%error, "cannot store the data directory of the Docker engine");
+        }
+        self.creations
+            .set_has_name_locks(self.version.locks_network_names());
         self.bridge_pools = BridgePool::or_built_in(host.default_address_pools);
         self.creations
             .set_next_bridges(next_bridges(&self.bridge_pools));
@@ -126,7 +138,11 @@ impl EngineFollower {
             }
         };
         let endpoints = self.places.clone();
+        let failed_starts = FailedStarts::new(&client, &process, &controller, &driver);
+        self.start_signals.is_released.send_replace(false);
         tokio::select! {
+            () = process.until_closing() => {}
+            never = failed_starts.run(self.start_signals.clone()) => match never {},
             () = read_events(events, controller.clone(), endpoints, addresses.clone(), sender) => {}
             () = follow_addresses => {}
             () = self.reconcile_on_change(messages) => {}
@@ -158,12 +174,25 @@ impl EngineFollower {
                     self.report_dns(answered);
                     ReconcileScope::Networks(BTreeSet::new())
                 }
-                Some(request) = self.uplink_requests.next() => {
-                    Box::pin(self.handle_uplink_request(request)).await;
+                Some(waiting) = self.requests.next() => {
+                    Box::pin(self.handle_request(&waiting.request)).await;
                     ReconcileScope::Networks(BTreeSet::new())
                 }
                 () = sleep_until(next) => ReconcileScope::All,
             };
+        }
+    }
+
+    async fn handle_request(&mut self, request: &FollowerRequest) {
+        match request {
+            FollowerRequest::Uplink { network, sandbox } => {
+                self.handle_uplink_request(network, sandbox).await;
+            }
+            FollowerRequest::Pools(projects) => {
+                if let Err(error) = self.correct_pools_of(projects).await {
+                    tracing::debug!(%error, "cannot correct the pool of a network yet");
+                }
+            }
         }
     }
 
@@ -205,7 +234,7 @@ impl EngineFollower {
 
     /// Reads the engine's version, and logs once if Weft is not tested with it.
     async fn report_version(&mut self) -> Result<(), ReconcileError> {
-        let version: EngineVersion = self.client.get("/version").await?;
+        let version = self.until_api_opens().await?;
         if version.is_podman() {
             return Err(ReconcileError::Podman);
         }
@@ -248,6 +277,8 @@ impl EngineFollower {
     /// Reports that the engine is not running.
     pub(super) fn report_stopped(&mut self) {
         self.addresses.clear();
+        self.creations.set_copying(Vec::new());
+        self.containers = ContainerCache::default();
         self.swarm_checked = None;
         if self.view.version.take().is_some() {
             self.controller.engine.set_state(self.view.clone());
@@ -351,12 +382,10 @@ impl EngineFollower {
             ("network", "disconnect") => self.handle_other_network(event),
             ("network", "create" | "destroy") => {
                 self.controller.networks.notify_routes_changed();
-                if event.action == "destroy"
-                    && event.actor.attributes.get("type") == Some(&self.driver)
-                {
-                    self.removals.handle_event(&event.actor.id);
-                    sleep(RESTORE_DELAY).await;
-                }
+                ReconcileScope::All
+            }
+            ("network", "prune") => {
+                self.removals.handle_prune();
                 ReconcileScope::All
             }
             _ => nothing,

@@ -6,7 +6,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_api::null_as_default;
 use weft_controller::UpdateEndpoint;
-use weft_core::model::{ContainerLabels, EndpointId, Prefix};
+use weft_core::{
+    model::{ContainerLabels, EndpointId, Prefix},
+    services::labels::mark_stateful,
+};
 use weft_dns::Bridge;
 
 use super::{endpoint_id, inspection::ImageManifest};
@@ -14,6 +17,7 @@ use crate::own_labels::with_exposed_port;
 use crate::{
     docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
     own_labels::OwnLabels,
+    volumes::{ContainerMount, has_state},
 };
 
 /// Bridge to which the engine connects containers that have no other network with a gateway.
@@ -209,12 +213,17 @@ pub(super) struct EngineContainer {
     host_config: ContainerHostConfig,
     #[serde(default, deserialize_with = "null_as_default")]
     state: ContainerState,
+    #[serde(default, deserialize_with = "null_as_default")]
+    mounts: Vec<ContainerMount>,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct ContainerState {
+    running: bool,
     paused: bool,
+    /// Why its last start has failed.
+    error: String,
     #[serde(deserialize_with = "null_as_default")]
     health: ContainerHealth,
 }
@@ -308,6 +317,9 @@ pub(super) struct NetworkAttachment {
     pub(super) ipv6_address: String,
     #[serde(default)]
     pub(super) mac_address: String,
+    /// The one that the user has chosen. Only the container's file has it, since Docker 25.
+    #[serde(default, deserialize_with = "null_as_default")]
+    desired_mac_address: String,
 }
 
 impl NetworkAttachment {
@@ -336,10 +348,30 @@ struct FixedAddresses {
 }
 
 impl EngineContainer {
+    pub(super) fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
+    /// Returns whether it has settings for the network with this name.
+    pub(super) fn refers_to(&self, network: &str) -> bool {
+        self.network_settings.networks.contains_key(network)
+    }
+
+    /// Returns the MAC address that the user has chosen for the network with this name.
+    pub(super) fn chosen_mac(&self, network: &str) -> Option<&String> {
+        let attachment = self.network_settings.networks.get(network)?;
+        Some(&attachment.desired_mac_address).filter(|mac| !mac.is_empty())
+    }
+
+    /// Returns why its last start has failed. The engine forgets that at the next start, so a user has not stopped it since.
+    pub(super) fn start_error(&self) -> Option<&String> {
+        Some(&self.state.error).filter(|error| !error.is_empty() && !self.state.running)
+    }
+
     /// Returns its aliases in a network, and its host name. The container's own name is not an alias: after a rename it would resolve
     /// until the next inspection.
     pub(super) fn aliases(&self, network: &EngineNetwork) -> impl Iterator<Item = &str> {
-        let own = self.name.trim_start_matches('/');
+        let own = self.name();
         let attachments = self.network_settings.networks.iter();
         let here = attachments.filter(move |(given, attachment)| {
             [&network.id, &network.name].contains(given) || attachment.network == network.id
@@ -396,7 +428,10 @@ impl EngineContainer {
 
     /// Returns its labels; `None` if it has none. `options` names the unapplied options of the endpoint's network.
     pub(super) fn labels(&self, options: &[String]) -> Option<UpdateEndpoint> {
-        let labels = self.own_labels.report(options);
+        let mut labels = self.own_labels.report(options);
+        if has_state(&self.mounts) {
+            mark_stateful(&mut labels);
+        }
         let labels = with_exposed_port(labels, self.config.exposed_ports.keys());
         (!labels.is_empty()).then(|| UpdateEndpoint {
             labels: Some(labels),

@@ -18,21 +18,25 @@
 mod addresses;
 mod adoption;
 mod bridge_pools;
+mod container_files;
 mod copies;
 mod descriptions;
 mod dns_probe;
 mod engine_checks;
 mod events;
+mod failed_starts;
 mod follow;
 mod inspection;
 mod listing;
 mod names;
 mod naming;
 mod new_endpoints;
+mod other_pools;
 mod process;
 mod readiness;
 mod reconcile;
 mod removals;
+mod requests;
 mod starting;
 mod stopped_containers;
 mod unused_addresses;
@@ -49,10 +53,12 @@ use std::{
 
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::starting::StartingContainer;
 use self::{
     addresses::ContainerAddresses, dns_probe::DnsProbe, follow::EngineFollower,
     names::ContainerCache, new_endpoints::NewEndpoints, process::EngineProcess,
+};
+pub(super) use self::{
+    container_files::ContainerFiles, requests::FollowerRequest, starting::StartingContainer,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use weft_controller::{Controller, ControllerError, EngineView};
@@ -96,7 +102,8 @@ pub(crate) enum ReconcileError {
 pub struct ChangeNotifier {
     endpoints: NewEndpoints,
     creations: Creations,
-    uplinks: uplinks::UplinkRequests,
+    requests: requests::FollowerRequests,
+    start_signals: failed_starts::StartSignals,
 }
 
 impl ChangeNotifier {
@@ -105,8 +112,13 @@ impl ChangeNotifier {
         self.endpoints.insert(network, endpoint.1, wall());
     }
 
-    pub(super) fn uplinks(&self) -> &uplinks::UplinkRequests {
-        &self.uplinks
+    /// Notes that the plugin has refused a call.
+    pub(super) fn notify_failure(&self) {
+        self.start_signals.failure.notify_one();
+    }
+
+    pub(super) fn requests(&self) -> &requests::FollowerRequests {
+        &self.requests
     }
 
     pub(super) fn creations(&self) -> &Creations {
@@ -164,7 +176,9 @@ pub async fn run(
         networks: Default::default(),
         removals: Default::default(),
         uplinks: Default::default(),
-        uplink_requests: changes.uplinks,
+        requests: changes.requests,
+        start_signals: changes.start_signals,
+        other_pools: Default::default(),
         unapplied_options: BTreeMap::new(),
         bridge_pools: Vec::new(),
         reconnected: BTreeSet::new(),

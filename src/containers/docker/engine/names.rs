@@ -197,6 +197,11 @@ impl ContainerCache {
         }
     }
 
+    /// Adds a container that was read in another way.
+    pub(super) fn insert(&mut self, id: &str, container: EngineContainer) {
+        self.known.insert(id.to_owned(), Some(container));
+    }
+
     /// Returns the result of a container's last inspection.
     pub(super) fn get(&self, id: &str) -> Option<&EngineContainer> {
         self.known.get(id)?.as_ref()

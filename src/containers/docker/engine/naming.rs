@@ -57,6 +57,7 @@ impl EngineFollower {
 
     /// Names the endpoints of one container; returns whether no change failed.
     pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
+        self.record_project_of(container).await?;
         let admin = self
             .containers
             .get(container)
@@ -176,7 +177,11 @@ impl EngineFollower {
 
     /// The health comes first: with its alias, an endpoint becomes a backend. The labels come last: the name of the endpoint is the
     /// default name of its service.
-    async fn name_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
+    pub(super) async fn name_endpoints(
+        &mut self,
+        listed: &EngineNetwork,
+        network: NetworkId,
+    ) -> bool {
         let options = self.unapplied_options.get(&listed.id);
         let options = options.map_or(&[][..], Vec::as_slice);
         let mut health = Vec::new();

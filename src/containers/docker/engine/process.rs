@@ -5,14 +5,18 @@
 //! the socket open. Where that cannot be seen, for example from a container, it always connects.
 
 use std::{
-    fs,
+    fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError},
     time::Duration,
 };
 
-use tokio::time::sleep;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::UnixStream,
+    time::sleep,
+};
 use tracing_mutex::stdsync::Mutex;
 
 /// The engine's pid file, in the directory of its socket.
@@ -104,6 +108,29 @@ impl EngineProcess {
         while !self.is_accepting() {
             sleep(CHECK_EVERY).await;
         }
+    }
+
+    /// Waits until the engine begins to shut down. It then closes its socket and its idle connections, but waits 5 s for open requests.
+    pub(super) async fn until_closing(&self) {
+        while self.is_accepting() {
+            let closed = self.until_idle_connection_ends().await;
+            if closed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+                return;
+            }
+            // A proxy closes idle connections at any time.
+            if self.is_accepting() {
+                sleep(CHECK_EVERY).await;
+            }
+        }
+    }
+
+    async fn until_idle_connection_ends(&self) -> io::Result<()> {
+        let mut stream = UnixStream::connect(&self.socket).await?;
+        stream
+            .write_all(b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n")
+            .await?;
+        while stream.read(&mut [0; 512]).await? > 0 {}
+        Ok(())
     }
 
     /// Waits until the path has another socket.

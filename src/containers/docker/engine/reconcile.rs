@@ -67,7 +67,7 @@ impl EngineFollower {
             lists = self.read_lists().await?;
         }
         all &= self.reserve_subnets(&lists, &mut problems).await;
-        all &= self.create_missing(&lists).await;
+        all &= self.create_missing(&lists).await?;
         self.unapplied_options = lists.unapplied_options();
         let mut in_use = EngineUsage::default();
         for network in &lists.listed {
@@ -94,12 +94,15 @@ impl EngineFollower {
         all &= self.prune_uplinks().await;
         // Other endpoints may wait for the names of the removed ones.
         all &= self.release_unused(&in_use).await? == 0;
+        let is_released = self.unused.next_release().is_none();
+        self.start_signals.is_released.send_replace(is_released);
+        all &= self.correct_unused_pools(&lists).await?;
         self.check_swarm(&lists.listed, &lists.wanted).await?;
         Ok(all)
     }
 
     /// Reads the networks. Forgets those that the engine no longer lists.
-    async fn read_lists(&mut self) -> Result<NetworkLists, ReconcileError> {
+    pub(super) async fn read_lists(&mut self) -> Result<NetworkLists, ReconcileError> {
         let engine = &self.controller.engine;
         // A network that the plugin stores after this may be missing in the list.
         let before = engine.networks().await?;
@@ -114,15 +117,22 @@ impl EngineFollower {
         self.seen
             .extend(wanted.iter().map(|state| state.network.id));
         self.reconnected.retain(|id| ids.contains(id));
-        let of_driver = listed.iter().filter(|network| network.is_of(&self.driver));
-        let of_driver = of_driver.map(|network| network.id.clone()).collect();
-        self.removals.handle_list(of_driver, Instant::now());
         self.networks.replace(&listed, &ours);
-        Ok(NetworkLists {
+        let existing: BTreeSet<NetworkId> = wanted.iter().map(|state| state.network.id).collect();
+        let forgotten = engine.change_notes(|notes| {
+            notes.other_pools.retain(|_, id| ids.contains(id));
+            notes
+                .of_projects
+                .retain(|id, _| existing.contains(id) || !self.seen.contains(id));
+        });
+        forgotten.await?;
+        let lists = NetworkLists {
             listed,
             wanted,
             ours,
-        })
+        };
+        self.removals.handle_list(&lists, Instant::now());
+        Ok(lists)
     }
 
     /// Returns a network with its containers.

@@ -3,11 +3,14 @@
 //! The engine locks a container during its start. Until then, `GET /containers/NAME/json` does not return. So the
 //! container is the one with a request that stays open while the engine answers several later requests of the same kind. Unlike a fixed
 //! delay, this takes longer on a busy host.
+//!
+//! Since Docker 25, the same finds the networks that the engine is creating.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::de::IgnoredAny;
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 use weft_core::model::Name;
 use weft_plugin::{CallError, Client, PluginAddress};
@@ -66,37 +69,64 @@ impl StartingContainers {
 
     /// Finds the last of these containers that the engine is starting.
     pub(crate) async fn find(&self, containers: &[Name], is_running: bool) -> StartingContainer {
-        let mut waiting: Vec<Name> = containers.iter().take(ASKED_MAX).cloned().collect();
-        if waiting.is_empty() {
-            return StartingContainer::Other;
+        let inspect =
+            |client: Client, name: Name| async move { is_answered(&client, name.as_str()).await };
+        match self.locked(containers, is_running, inspect).await {
+            Some(mut locked) => locked
+                .pop()
+                .map_or(StartingContainer::Other, StartingContainer::Found),
+            None => StartingContainer::Unknown,
         }
-        let asked = waiting.clone().into_iter().map(|name| {
-            let client = self.client.clone();
+    }
+
+    /// Returns those of the networks that the engine is creating; `None` if it does not answer.
+    pub(crate) async fn find_networks(&self, networks: &[Name]) -> Option<Vec<Name>> {
+        let create = |client: Client, name: Name| async move {
+            // The engine refuses these contradicting settings once it has the lock of the name.
+            let request = json!({"Name": name, "ConfigOnly": true, "Internal": true, "ConfigFrom": {"Network": name}});
+            let answer = client
+                .post::<IgnoredAny>("/networks/create", &request)
+                .await;
+            matches!(answer, Err(CallError::Failed { .. }))
+        };
+        self.locked(networks, true, create).await
+    }
+
+    /// Returns the names for which a request stays open. `ask` returns whether the engine has answered.
+    async fn locked<F>(
+        &self,
+        names: &[Name],
+        is_running: bool,
+        ask: impl Fn(Client, Name) -> F,
+    ) -> Option<Vec<Name>>
+    where
+        F: Future<Output = bool> + Send + 'static,
+    {
+        let mut waiting: Vec<Name> = names.iter().take(ASKED_MAX).cloned().collect();
+        let mut asked = FuturesUnordered::new();
+        for name in waiting.clone() {
+            let is_answered = ask(self.client.clone(), name.clone());
             #[expect(
                 clippy::disallowed_methods,
                 reason = "it ends by itself; the engine logs an error for each connection that is closed early"
             )]
-            tokio::spawn(async move { is_answered(&client, name.as_str()).await.then_some(name) })
-        });
-        let mut asked: FuturesUnordered<_> = asked.collect();
+            asked.push(tokio::spawn(
+                async move { is_answered.await.then_some(name) },
+            ));
+        }
         let overtaken = self.overtake(is_running);
         tokio::pin!(overtaken);
-        loop {
+        while !waiting.is_empty() {
             tokio::select! {
                 biased;
-                Some(Ok(answered)) = asked.next() => match answered {
-                    Some(answered) => waiting.retain(|name| *name != answered),
-                    None => return StartingContainer::Unknown,
-                },
-                is_answering = &mut overtaken => {
-                    let found = waiting.pop().filter(|_| is_answering);
-                    return found.map_or(StartingContainer::Unknown, StartingContainer::Found);
+                Some(Ok(answered)) = asked.next() => {
+                    let answered = answered?;
+                    waiting.retain(|name| *name != answered);
                 }
-            }
-            if waiting.is_empty() {
-                return StartingContainer::Other;
+                is_answering = &mut overtaken => return is_answering.then_some(waiting),
             }
         }
+        Some(waiting)
     }
 
     /// Sends the later requests. Returns whether the engine has answered all of them.

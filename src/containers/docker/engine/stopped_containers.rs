@@ -8,29 +8,59 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Map, Value, json};
 use weft_api::null_as_default;
 use weft_controller::EngineContainers;
-use weft_plugin::Client;
+use weft_plugin::{CallError, Client};
 
 use super::{
-    ReconcileError,
+    ContainerFiles, ReconcileError,
     follow::EngineFollower,
     listing::{EngineNetwork, query_value},
     process::EngineProcess,
     reconcile::NetworkLists,
 };
+use crate::docker::definition::MAC_OPTION;
 
-/// The settings of an endpoint that a user chooses. The others are left from its last start.
-const CHOSEN: [&str; 5] = ["IPAMConfig", "Links", "Aliases", "DriverOpts", "GwPriority"];
+/// The settings of an endpoint that are left from its last start. A user has chosen the others.
+const OF_LAST_START: [&str; 10] = [
+    "NetworkID",
+    "EndpointID",
+    "Gateway",
+    "IPAddress",
+    "IPPrefixLen",
+    "IPv6Gateway",
+    "GlobalIPv6Address",
+    "GlobalIPv6PrefixLen",
+    "MacAddress",
+    "DNSNames",
+];
 
 /// A container in a list, or the result of its inspection.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct ContainerSummary {
-    id: String,
+pub(super) struct ContainerSummary {
+    pub(super) id: String,
     /// Only in a list. Each begins with a slash.
     #[serde(deserialize_with = "null_as_default")]
     names: Vec<String>,
     #[serde(deserialize_with = "null_as_default")]
     network_settings: SummaryNetworks,
+    /// Only in a list.
+    #[serde(deserialize_with = "null_as_default")]
+    labels: SummaryLabels,
+    #[serde(deserialize_with = "null_as_default")]
+    host_config: SummaryHostConfig,
+}
+
+/// The other labels may be large.
+#[derive(Deserialize, Default)]
+struct SummaryLabels {
+    #[serde(rename = "com.docker.compose.project")]
+    project: Option<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct SummaryHostConfig {
+    network_mode: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -40,7 +70,42 @@ struct SummaryNetworks {
     networks: BTreeMap<String, Map<String, Value>>,
 }
 
+/// Lists the containers that match the engine's filters, running or not.
+pub(super) async fn list_containers(
+    client: &Client,
+    filters: &Value,
+) -> Result<Vec<ContainerSummary>, CallError> {
+    let path = format!("/containers/json?all=1&filters={}", query_value(filters));
+    client.list(&path).await
+}
+
 impl ContainerSummary {
+    /// Returns the name of its Compose project.
+    pub(super) fn project(&self) -> Option<&String> {
+        self.labels.project.as_ref()
+    }
+
+    /// Returns whether it has settings for the network with this name.
+    pub(super) fn refers_to(&self, network: &str) -> bool {
+        self.network_settings.networks.contains_key(network)
+    }
+
+    /// Returns the ids of the networks in which it has run.
+    pub(super) fn network_ids(&self) -> impl Iterator<Item = &str> {
+        let all = self.network_settings.networks.values();
+        all.filter_map(|settings| settings.get("NetworkID")?.as_str())
+    }
+
+    /// Returns whether it uses the network namespace of another container.
+    pub(super) fn is_sidecar(&self) -> bool {
+        self.host_config.network_mode.starts_with("container:")
+    }
+
+    pub(super) fn is_sidecar_of(&self, main: &Self) -> bool {
+        let given = self.host_config.network_mode.strip_prefix("container:");
+        given.is_some_and(|given| main.id == given || main.names.contains(&format!("/{given}")))
+    }
+
     /// Returns its settings for a network, if they have an id that the engine no longer lists.
     fn stale_settings(&self, network: &str, lists: &NetworkLists) -> Option<&Map<String, Value>> {
         let settings = self.network_settings.networks.get(network)?;
@@ -70,9 +135,8 @@ impl EngineContainers for ContainerLister {
             else {
                 return true;
             };
-            let filters = query_value(&json!({"network": [id, network.name]}));
-            let path = format!("/containers/json?all=1&filters={filters}");
-            let listed: Result<Vec<IgnoredAny>, _> = self.client.list(&path).await;
+            let listed =
+                list_containers(&self.client, &json!({"network": [id, network.name]})).await;
             !listed.is_ok_and(|containers| containers.is_empty())
         };
         is_used.boxed()
@@ -91,12 +155,16 @@ impl EngineFollower {
             return;
         }
         let name = &network.name;
-        let filters = query_value(&json!({"network": [name], "status": ["created", "exited"]}));
-        let path = format!("/containers/json?all=1&filters={filters}");
-        let stopped: Vec<ContainerSummary> = match self.client.list(&path).await {
+        let filters = json!({"network": [name], "status": ["created", "exited", "restarting"]});
+        let stopped = match list_containers(&self.client, &filters).await {
             Ok(stopped) => stopped,
             Err(error) => return self.warn(&network.id, &error.to_string()),
         };
+        for project in BTreeSet::from_iter(stopped.iter().filter_map(ContainerSummary::project)) {
+            if let Err(error) = self.record_project(project, |used| used == name).await {
+                return self.warn(&network.id, &error.to_string());
+            }
+        }
         let before = problems.len();
         for container in stopped
             .iter()
@@ -116,6 +184,8 @@ impl EngineFollower {
         }
         if problems.len() == before {
             self.reconnected.insert(network.id.clone());
+            // A container may have restarted while the copy was missing.
+            self.start_signals.failure.notify_one();
         }
     }
 
@@ -132,7 +202,21 @@ impl EngineFollower {
             return Ok(());
         };
         let mut settings = settings.clone();
-        settings.retain(|name, _| CHOSEN.contains(&name.as_str()));
+        settings.retain(|name, _| !OF_LAST_START.contains(&name.as_str()));
+        let mut settings = Value::Object(settings);
+        let file = ContainerFiles::new(&self.controller).await?.read(id).await;
+        if let Some(mac) = file
+            .as_ref()
+            .and_then(|file| file.chosen_mac(&network.name))
+        {
+            settings["MacAddress"] = json!(mac);
+            let mut options = settings["DriverOpts"]
+                .as_object()
+                .cloned()
+                .unwrap_or_default();
+            options.insert(MAC_OPTION.to_owned(), json!(mac));
+            settings["DriverOpts"] = options.into();
+        }
         // This replaces the settings of the same name in one step.
         let request = json!({"Container": id, "EndpointConfig": settings});
         let path = format!("/networks/{}/connect", network.name);

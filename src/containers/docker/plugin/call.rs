@@ -75,6 +75,11 @@ pub(super) enum PluginCallError {
         /// Its subnet.
         has: Prefix,
     },
+    /// Another network of the engine has the subnet.
+    #[error(
+        "subnet {0} overlaps that of another network of this engine: choose another subnet or none"
+    )]
+    PoolInUse(Prefix),
     /// The network would have no IPv4 addresses.
     #[error("Weft does not support Docker networks without IPv4: leave --ipv4=false out")]
     Ipv6Only,
@@ -161,6 +166,7 @@ impl PluginCallError {
             | Self::NoIpamOption(_)
             | Self::Rejected(_)
             | Self::SubnetInUse { .. }
+            | Self::PoolInUse(_)
             | Self::Ipv6Only
             | Self::OtherIpam
             | Self::UnknownNetwork(_)

@@ -13,15 +13,17 @@ use super::{
     call::{Empty, PluginCallError, PluginResponse, address, read},
     last_address::reserve_last_address,
     new_network,
+    offers::offer_pool,
     pool::{
-        ADDRESS_SPACE, PoolId, network_and_gateway, network_by_options, network_by_subnet,
-        subnet_of,
+        ADDRESS_SPACE, PoolId, network_and_gateway, network_by_options, network_by_pool, subnet_of,
     },
 };
 use crate::docker::definition::NETWORK_OPTION;
 
 /// Option with the purpose of an address, and its value for a gateway.
 const PURPOSE: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");
+/// Option with the name of the container, since Docker 29.
+const CONTAINER_NAME: &str = "com.docker.network.endpoint.name";
 
 #[derive(Serialize)]
 struct IpamCapabilities {
@@ -145,11 +147,7 @@ async fn request_pool(
         Some(network) => pool_of(&state, &network, family, &request)?,
         None => {
             let name = request.options.get(NETWORK_OPTION);
-            let prefix = new_network::offer_subnet(&state, name, family, &request.pool).await?;
-            PoolId {
-                network: None,
-                prefix,
-            }
+            offer_pool(&state, name, family, &request.pool).await?
         }
     };
     Ok(PluginResponse(PoolResponse {
@@ -203,6 +201,7 @@ async fn request_address(
         pool,
         address: wanted,
         is_gateway,
+        container,
     } = read_address_request(&body)?;
     state.unused_pools.handle_use(pool);
     let answer = |address| {
@@ -232,7 +231,7 @@ async fn request_address(
     }
     let family = Family::of(gateway);
     let last = match wanted {
-        None => reserve_last_address(&state, network.id, family).await?,
+        None => reserve_last_address(&state, network.id, family, container.as_deref()).await?,
         Some(_) => None,
     };
     let engine = &state.controller.engine;
@@ -253,6 +252,7 @@ struct DecodedAddressRequest {
     /// `None`: any address.
     address: Option<IpAddr>,
     is_gateway: bool,
+    container: Option<String>,
 }
 
 fn read_address_request(body: &Bytes) -> Result<DecodedAddressRequest, PluginCallError> {
@@ -262,6 +262,7 @@ fn read_address_request(body: &Bytes) -> Result<DecodedAddressRequest, PluginCal
         pool: request.pool_id.parse()?,
         address: address(&request.address)?,
         is_gateway: purpose.is_some_and(|purpose| purpose == PURPOSE.1),
+        container: request.options.get(CONTAINER_NAME).cloned(),
     })
 }
 
@@ -273,7 +274,7 @@ async fn release_address(
     let (pool, address) = read_released(&body)?;
     let network = match pool.network {
         Some(id) => Some(id),
-        None => network_by_subnet(&state.controller, pool.prefix)
+        None => network_by_pool(&state.controller, pool.prefix)
             .await?
             .map(|network| network.id),
     };

@@ -15,9 +15,13 @@ mod ipam;
 mod last_address;
 mod network;
 mod new_network;
+mod offers;
 mod pool;
 
-use axum::{Router, body::Bytes, routing::post};
+use axum::{
+    Router, body::Bytes, extract::State, middleware::map_response_with_state, response::Response,
+    routing::post,
+};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +29,7 @@ pub use self::former_member::serve_releases;
 use weft_api::http::{self, UnixServer};
 use weft_controller::Controller;
 
-use self::{call::PluginResponse, pool::UnusedPools};
+use self::{call::PluginResponse, offers::OfferLocks, pool::UnusedPools};
 use crate::docker::{
     creations::Creations,
     engine::{ChangeNotifier, StartingContainers},
@@ -39,6 +43,7 @@ struct HandlerState {
     creations: Creations,
     starting: StartingContainers,
     unused_pools: UnusedPools,
+    offer_locks: OfferLocks,
 }
 
 /// Serves the plugin socket until `stop`, then completes current calls within a time limit and removes the socket.
@@ -64,13 +69,23 @@ pub fn router(
     capabilities()
         .merge(network::router())
         .merge(ipam::router())
+        .route_layer(map_response_with_state(changes.clone(), notify_failure))
         .with_state(HandlerState {
             controller,
             creations: changes.creations().clone(),
             changes,
             starting,
             unused_pools: UnusedPools::default(),
+            offer_locks: OfferLocks::default(),
         })
+}
+
+/// A refused call may leave a container stopped.
+async fn notify_failure(State(changes): State<ChangeNotifier>, response: Response) -> Response {
+    if !response.status().is_success() {
+        changes.notify_failure();
+    }
+    response
 }
 
 /// Decodes a body as every request type, with the functions that the handlers use. Returns the number of types that accept it.

@@ -1,6 +1,6 @@
 //! Network driver protocol: Docker networks and the endpoints of their containers.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use serde::{Deserialize, Serialize};
@@ -18,16 +18,18 @@ use super::{
 };
 use crate::docker::{
     definition::{
-        RESERVED_OPTION, added_options, check_options, describe_difference, interface_prefix,
-        needs_encryption,
+        MAC_OPTION, RESERVED_OPTION, added_options, check_options, describe_difference,
+        interface_prefix, needs_encryption,
     },
-    engine,
+    engine::{self, FollowerRequest},
 };
 
 /// Option of the engine that contains the options of the user.
 const GENERIC: &str = "com.docker.network.generic";
 /// Option of the engine for an internal network.
 const INTERNAL: &str = "com.docker.network.internal";
+/// How long a container waits for its uplink for IPv6. Otherwise it gets that just after its start.
+const UPLINK_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -115,6 +117,8 @@ struct CreateEndpoint {
     endpoint_id: String,
     #[serde(default, deserialize_with = "null_as_default")]
     interface: Interface,
+    #[serde(default, deserialize_with = "null_as_default")]
+    options: BTreeMap<String, Value>,
 }
 
 #[derive(Deserialize, Default)]
@@ -335,7 +339,10 @@ async fn create_endpoint(
 ) -> Result<PluginResponse<CreateEndpointResponse>, PluginCallError> {
     let (docker_network, request) = read_create_endpoint(&body)?;
     let network = new_network::until_adopted(&state, &docker_network).await?;
-    let has_mac = request.mac.is_some();
+    let has_mac = !read::<CreateEndpoint>(&body)?
+        .interface
+        .mac_address
+        .is_empty();
     let created = state.controller.engine.create(network, request).await?;
     state
         .changes
@@ -350,9 +357,10 @@ async fn create_endpoint(
 fn read_create_endpoint(body: &Bytes) -> Result<(String, EngineEndpoint), PluginCallError> {
     let request: CreateEndpoint = read(body)?;
     let interface = request.interface;
-    let mac = match interface.mac_address.as_str() {
-        "" => None,
-        text => Some(text.parse().map_err(|source| PluginCallError::Mac {
+    let given = Some(interface.mac_address.as_str()).filter(|mac| !mac.is_empty());
+    let mac = match given.or(request.options.get(MAC_OPTION).and_then(Value::as_str)) {
+        None => None,
+        Some(text) => Some(text.parse().map_err(|source| PluginCallError::Mac {
             text: text.to_owned(),
             source,
         })?),
@@ -399,10 +407,11 @@ async fn join(
         answer.interface_name.dst_prefix.clone_from(prefix);
     }
     if let Some(sandbox) = sandbox.filter(|_| has_ipv6 && state.controller.engine.is_running()) {
-        let uplinks = state.changes.uplinks();
-        uplinks
-            .until_attached(docker_network.clone(), sandbox.display().to_string())
-            .await;
+        let request = FollowerRequest::Uplink {
+            network: docker_network.clone(),
+            sandbox: sandbox.display().to_string(),
+        };
+        state.changes.requests().send(request, UPLINK_WITHIN).await;
     }
     state.changes.notify(docker_network, (network, endpoint));
     Ok(PluginResponse(answer))

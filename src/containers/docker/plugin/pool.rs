@@ -1,5 +1,5 @@
-//! Address pools of the IPAM protocol: the subnets of the networks. The id of a pool contains the network and the subnet, so pools
-//! need no stored state.
+//! Address pools of the IPAM protocol: the subnets of the networks. The id of a pool contains the network and the subnet, so only a
+//! pool that is no subnet of its network needs stored state.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ const ANY_NETWORK: &str = "any";
 /// The id of a pool, written as `weft/3/10.0.0.0/24` or `weft/any/10.0.0.0/24`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct PoolId {
-    /// `None`: the overlay network that has this subnet.
+    /// `None`: that of [`network_by_pool`].
     pub(super) network: Option<NetworkId>,
     pub(super) prefix: Prefix,
 }
@@ -143,6 +143,33 @@ pub(super) async fn network_by_subnet(
     Ok(networks.find(|network| network.subnets.iter().any(has)))
 }
 
+/// Returns the pools of the engine that are no subnet of their network, each with that network.
+pub(super) async fn other_pools(
+    controller: &Controller,
+) -> Result<BTreeMap<Prefix, NetworkId>, ControllerError> {
+    let pools = controller.engine.notes().await?.other_pools;
+    if pools.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let networks = controller.engine.networks().await?;
+    let existing = pools
+        .into_iter()
+        .filter_map(|(pool, id)| Some((pool, *networks.get(&id)?)));
+    Ok(existing.collect())
+}
+
+/// Returns the network of a pool that was offered before its network was known.
+pub(super) async fn network_by_pool(
+    controller: &Controller,
+    prefix: Prefix,
+) -> Result<Option<NetworkRecord>, PluginCallError> {
+    let Some(id) = other_pools(controller).await?.remove(&prefix) else {
+        return network_by_subnet(controller, prefix).await;
+    };
+    let mut networks = controller.context.network_list().await?.into_iter();
+    Ok(networks.find(|network| network.id == id))
+}
+
 /// Returns the network of a pool, and the gateway of its subnet.
 pub(super) async fn network_and_gateway(
     state: &HandlerState,
@@ -159,8 +186,11 @@ pub(super) async fn network_and_gateway(
     };
     let mut subnets = network.subnets.iter();
     let subnet = subnets.find(|subnet| subnet.prefix == pool.prefix);
-    let gateway = subnet.ok_or_else(|| PluginCallError::BadPool(pool.to_string()))?;
-    let gateway = gateway.gateway;
+    let gateway = match (subnet, pool.network) {
+        (Some(subnet), _) => subnet.gateway,
+        (None, None) => subnet_of(&network, Family::of(pool.prefix.0.addr()), "")?.gateway,
+        (None, Some(_)) => return Err(PluginCallError::BadPool(pool.to_string())),
+    };
     Ok((network, gateway))
 }
 

@@ -4,15 +4,11 @@
 //! an address at which they do not listen. So the engine gets another bridge, for which it installs its usual firewall and NAT rules, and
 //! Weft connects only the containers that need it.
 
-use std::{io, net::Ipv6Addr, sync::Arc, time::Duration};
+use std::{io, net::Ipv6Addr};
 
 use ipnet::Ipv6Net;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::{
-    sync::{Mutex, mpsc, oneshot},
-    time::timeout,
-};
 use weft_core::model::Prefix;
 use weft_dataplane::Ipv6Uplink;
 use weft_plugin::CallError;
@@ -29,60 +25,6 @@ const SUBNET: Ipv6Net =
 const GATEWAY: Ipv6Addr = Ipv6Addr::from_bits(SUBNET.addr().to_bits() + 1);
 /// The beginning of the names of Weft's ports in the bridge.
 const PORT_PREFIX: &str = "w6";
-/// Maximum number of containers that wait for their uplink before their start, and the maximum time for that. Otherwise they get it
-/// just after their start.
-const REQUESTS_MAX: usize = 64;
-const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
-
-/// A container that joins an IPv6 network. It waits until this value is dropped.
-#[derive(Debug)]
-pub(in crate::docker) struct UplinkRequest {
-    /// The engine's id.
-    network: String,
-    sandbox: String,
-    waiting: oneshot::Sender<()>,
-}
-
-/// The requests of the plugin to the loop that follows the engine. All clones share them.
-#[derive(Clone, Debug)]
-pub(in crate::docker) struct UplinkRequests {
-    sender: mpsc::Sender<UplinkRequest>,
-    receiver: Arc<Mutex<mpsc::Receiver<UplinkRequest>>>,
-}
-
-impl Default for UplinkRequests {
-    fn default() -> Self {
-        let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
-        Self {
-            sender,
-            receiver: Arc::new(Mutex::new(receiver)),
-        }
-    }
-}
-
-impl UplinkRequests {
-    /// Waits until a sandbox has its uplink, if it needs one, so that its first packet has a route.
-    pub(in crate::docker) async fn until_attached(&self, network: String, sandbox: String) {
-        let (waiting, done) = oneshot::channel();
-        if self
-            .sender
-            .try_send(UplinkRequest {
-                network,
-                sandbox,
-                waiting,
-            })
-            .is_ok()
-        {
-            // The container starts in any case.
-            let _ = timeout(ATTACHED_WITHIN, done).await;
-        }
-    }
-
-    /// Cancel-safe.
-    pub(in crate::docker) async fn next(&self) -> Option<UplinkRequest> {
-        self.receiver.lock().await.recv().await
-    }
-}
 
 /// Returns the name of the bridge in the engine.
 pub(in crate::docker) fn ipv6_bridge_name(driver: &str) -> String {
@@ -99,18 +41,13 @@ pub(super) async fn detach(sandbox: &str) -> io::Result<()> {
 
 impl EngineFollower {
     /// Attaches a container before its start. Before Docker 28, its sandbox does not exist yet, so only the bridge is created.
-    pub(in crate::docker) async fn handle_uplink_request(&mut self, request: UplinkRequest) {
+    pub(in crate::docker) async fn handle_uplink_request(&mut self, network: &str, sandbox: &str) {
         let is_routed = self
             .networks
             .listed
-            .get(&request.network)
+            .get(network)
             .is_some_and(|network| !network.internal);
-        if is_routed
-            && !request.waiting.is_closed()
-            && let Err(error) = self
-                .attach_ipv6(&request.sandbox, Ipv6Addr::LOCALHOST)
-                .await
-        {
+        if is_routed && let Err(error) = self.attach_ipv6(sandbox, Ipv6Addr::LOCALHOST).await {
             tracing::debug!(%error, "cannot give a container its IPv6 uplink before its start, retrying after it");
         }
     }

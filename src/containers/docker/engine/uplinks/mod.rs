@@ -15,7 +15,7 @@ use weft_core::model::{Mac, NetworkId};
 use weft_dataplane::{OpenSandbox, masquerade_tunnels};
 use weft_plugin::CallError;
 
-pub(in crate::docker) use self::ipv6::{UplinkRequests, ipv6_bridge_name};
+pub(in crate::docker) use self::ipv6::ipv6_bridge_name;
 use super::follow::EngineFollower;
 use crate::docker::definition::{PREFIX_OPTION, interface_prefix};
 

@@ -1,0 +1,110 @@
+//! Networks of the engine with a pool that is no subnet of their Weft network.
+//!
+//! The request for a pool does not name its network, so the offer can be wrong. Containers use such a network all the same, with
+//! addresses of the right subnet: only `docker network inspect` shows the other one. The engine cannot change a pool, and a container
+//! fails if it starts while its network is replaced. So that happens only while none can be about to start.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde_json::json;
+use tokio::time::Instant;
+use weft_controller::{Faults, PROJECT_LABEL};
+use weft_core::model::NetworkRecord;
+
+use super::{
+    ReconcileError, adoption::definition_of, follow::EngineFollower, listing::EngineNetwork,
+    reconcile::NetworkLists, stopped_containers::list_containers,
+};
+
+/// Time for which such a network must have no container. The first one often follows its creation at once.
+const UNUSED_MIN: Duration = Duration::from_secs(5);
+
+/// Since when each of these networks has no container, by the engine's id.
+#[derive(Default)]
+pub(super) struct OtherPools(BTreeMap<String, Instant>);
+
+impl EngineFollower {
+    /// Replaces the networks of Compose projects that wait for another network, and so start no container.
+    pub(super) async fn correct_pools_of(
+        &mut self,
+        projects: &BTreeSet<String>,
+    ) -> Result<(), ReconcileError> {
+        let lists = self.read_lists().await?;
+        for (network, record) in self.with_other_pool(&lists).await? {
+            if network
+                .labels
+                .get(PROJECT_LABEL)
+                .is_some_and(|project| projects.contains(project))
+            {
+                self.correct_pool(network, record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the networks without containers, and reports the others. Returns whether this is complete.
+    pub(super) async fn correct_unused_pools(
+        &mut self,
+        lists: &NetworkLists,
+    ) -> Result<bool, ReconcileError> {
+        let before = std::mem::take(&mut self.other_pools.0);
+        let mut faults = Faults::default();
+        for (network, record) in self.with_other_pool(lists).await? {
+            let filters = json!({"network": [network.id, network.name]});
+            let since = before
+                .get(&network.id)
+                .copied()
+                .unwrap_or_else(Instant::now);
+            if !list_containers(&self.client, &filters).await?.is_empty() {
+                faults.warnings.push(format!(
+                    "Docker shows another subnet for its network {} than the containers have, which does not affect them: use `weft network inspect {}`; Weft corrects it when this host has no container in it",
+                    network.name, record.name
+                ));
+            } else if since.elapsed() < UNUSED_MIN || self.creations.is_busy() {
+                self.other_pools.0.insert(network.id.clone(), since);
+            } else {
+                self.correct_pool(network, record).await?;
+            }
+        }
+        self.controller
+            .reachability
+            .report_faults("docker pools", faults);
+        Ok(self.other_pools.0.is_empty())
+    }
+
+    async fn with_other_pool<'a>(
+        &self,
+        lists: &'a NetworkLists,
+    ) -> Result<Vec<(&'a EngineNetwork, &'a NetworkRecord)>, ReconcileError> {
+        let pools = self.controller.engine.notes().await?.other_pools;
+        let networks = lists
+            .listed
+            .iter()
+            .filter(|network| pools.values().any(|id| *id == network.id));
+        let pairs = networks.filter_map(|network| {
+            let id = lists.ours.get(&network.id)?;
+            Some((network, lists.records().find(|record| record.id == *id)?))
+        });
+        Ok(pairs.collect())
+    }
+
+    async fn correct_pool(
+        &mut self,
+        network: &EngineNetwork,
+        record: &NetworkRecord,
+    ) -> Result<(), ReconcileError> {
+        self.client
+            .delete(&format!("/networks/{}", network.id))
+            .await?;
+        self.create_copy(
+            record,
+            &network.name,
+            definition_of(network),
+            network.internal,
+        )
+        .await
+    }
+}

@@ -1,0 +1,200 @@
+//! Chooses the pool of a network that the engine is creating. The request does not name the network.
+//!
+//! After `docker compose down`, the cluster still has the networks that `up` creates, possibly all at once. These requests are answered
+//! one after the other. A wrong guess is corrected while Compose waits for the next network, and the last one needs no guess.
+//!
+//! **Invariant:** two networks of the engine have the same id of a pool only if that id names their Weft network.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep},
+};
+use weft_controller::ControllerError;
+use weft_core::{
+    ipam::{check_range, checked},
+    model::{Family, Name, NetworkRecord, Prefix},
+};
+
+use super::{
+    HandlerState,
+    call::PluginCallError,
+    new_network::{ADOPTED_WITHIN, CHECK_EVERY, parse_subnet},
+    pool::{PoolId, network_by_subnet, other_pools},
+};
+use crate::docker::{
+    definition::{NetworkDefinition, project_of},
+    engine::FollowerRequest,
+};
+
+/// Maximum number of offered subnets. The engine requests another one for each that overlaps a route; at the limit the creation fails.
+const OFFERS_MAX: usize = 256;
+
+/// Held from the choice of a subnet until its offer is noted. Each family has a lock, because a request for IPv4 may wait for the
+/// creation of another network.
+#[derive(Clone, Default)]
+pub(super) struct OfferLocks {
+    v4: Arc<Mutex<()>>,
+    v6: Arc<Mutex<()>>,
+}
+
+/// Offers the requested subnet, or any if `requested` is empty. `name` is the name in the IPAM options.
+pub(super) async fn offer_pool(
+    state: &HandlerState,
+    name: Option<&String>,
+    family: Family,
+    requested: &str,
+) -> Result<PoolId, PluginCallError> {
+    if let Some(name) = name {
+        Name::new(name).map_err(|source| PluginCallError::Name {
+            text: name.clone(),
+            source,
+        })?;
+    }
+    let asked = (!requested.is_empty())
+        .then(|| parse_subnet(requested))
+        .transpose()?;
+    // The holder of the lock may wait for this copy.
+    if let Some(prefix) = asked.filter(|asked| state.creations.is_copying(*asked)) {
+        return offer_chosen(state, prefix).await;
+    }
+    let _lock = match family {
+        Family::V4 => state.offer_locks.v4.lock().await,
+        Family::V6 => state.offer_locks.v6.lock().await,
+    };
+    let meant = match name {
+        Some(_) => Vec::new(),
+        None => networks_in_creation(state, family).await?,
+    };
+    if let Some(asked) = asked {
+        check_chosen(state, asked, name.is_some()).await?;
+        return offer_chosen(state, asked).await;
+    }
+    let mut taken = state.creations.offered();
+    taken.extend(other_pools(&state.controller).await?.into_keys());
+    let guess = subnets_of(&meant)
+        .find(|prefix| Family::of(prefix.0.addr()) == family && !taken.contains(prefix));
+    let prefix = match guess {
+        Some(prefix) => prefix,
+        None => free_subnet(state, family, &taken).await?,
+    };
+    state.creations.offer(prefix, true);
+    Ok(PoolId {
+        network: None,
+        prefix,
+    })
+}
+
+/// Returns the networks of the cluster that a request may be meant for, the most likely first.
+async fn networks_in_creation(
+    state: &HandlerState,
+    family: Family,
+) -> Result<Vec<NetworkRecord>, PluginCallError> {
+    let creations = &state.creations;
+    // The engine requests IPv4 first.
+    let is_first_request = family == Family::V4;
+    let mut networks = state.controller.context.network_list().await?;
+    networks.retain(|network| NetworkDefinition::of(network).is_some());
+    let deadline = Instant::now() + ADOPTED_WITHIN;
+    while is_first_request
+        && Instant::now() < deadline
+        && subnets_of(&networks).any(|prefix| creations.is_undecided(prefix))
+    {
+        sleep(CHECK_EVERY).await;
+    }
+    networks.retain(|network| creations.is_missing(network.id));
+    networks.sort_by_cached_key(|network| Reverse((creations.removed_at(network.id), network.id)));
+    let names: Vec<Name> = networks
+        .iter()
+        .map(|network| network.name.clone())
+        .collect();
+    if creations.has_name_locks()
+        && let Some(locked) = state.starting.find_networks(&names).await
+    {
+        networks.retain(|network| locked.contains(&network.name));
+    }
+    if is_first_request && !networks.is_empty() && !other_pools(&state.controller).await?.is_empty()
+    {
+        let request = FollowerRequest::Pools(networks.iter().filter_map(project_of).collect());
+        state.changes.requests().send(request, ADOPTED_WITHIN).await;
+    }
+    Ok(networks)
+}
+
+fn subnets_of(networks: &[NetworkRecord]) -> impl Iterator<Item = Prefix> {
+    let subnets = networks.iter().flat_map(|network| &network.subnets);
+    subnets.map(|subnet| subnet.prefix)
+}
+
+/// Checks a subnet that a user has chosen. Removes an unused network of Compose that overlaps it.
+async fn check_chosen(
+    state: &HandlerState,
+    asked: Prefix,
+    has_name: bool,
+) -> Result<(), PluginCallError> {
+    checked(asked).map_err(|error| PluginCallError::Rejected(error.to_string()))?;
+    check_range(asked).map_err(ControllerError::from)?;
+    let overlaps = |has: &Prefix| has.0.contains(&asked.0) || asked.0.contains(&has.0);
+    let conflict = |networks: Vec<NetworkRecord>| {
+        networks.into_iter().find_map(|network| {
+            let may_be_meant = !has_name && state.creations.is_missing(network.id);
+            let overlay = network.subnets.iter().filter(|subnet| subnet.vni.is_some());
+            let mut others = overlay
+                .map(|subnet| subnet.prefix)
+                .filter(|has| *has != asked || !may_be_meant);
+            let has = others.find(overlaps)?;
+            Some(PluginCallError::SubnetInUse {
+                asked,
+                network: network.name,
+                has,
+            })
+        })
+    };
+    if state.creations.offered().iter().any(overlaps) {
+        return Err(PluginCallError::PoolInUse(asked));
+    }
+    let controller = &state.controller;
+    if conflict(controller.context.network_list().await?).is_none() {
+        return Ok(());
+    }
+    controller.networks.free_subnet_of_compose(asked).await?;
+    conflict(controller.context.network_list().await?).map_or(Ok(()), Err)
+}
+
+async fn offer_chosen(state: &HandlerState, prefix: Prefix) -> Result<PoolId, PluginCallError> {
+    if !other_pools(&state.controller).await?.contains_key(&prefix) {
+        state.creations.offer(prefix, false);
+        return Ok(PoolId {
+            network: None,
+            prefix,
+        });
+    }
+    let network = network_by_subnet(&state.controller, prefix).await?;
+    let network = Some(network.ok_or(PluginCallError::PoolInUse(prefix))?.id);
+    Ok(PoolId { network, prefix })
+}
+
+async fn free_subnet(
+    state: &HandlerState,
+    family: Family,
+    offered: &[Prefix],
+) -> Result<Prefix, PluginCallError> {
+    if offered.len() >= OFFERS_MAX {
+        return Err(PluginCallError::Rejected(
+            "the engine accepts no subnet of Weft's pools, because they overlap a route of this host: add --subnet".to_owned(),
+        ));
+    }
+    let networks = &state.controller.networks;
+    // The engine may create a bridge before this subnet is reserved there.
+    let avoided = [offered, &state.creations.next_bridges()].concat();
+    let found = match networks.free_subnet(family, &avoided).await? {
+        Some(found) => Some(found),
+        None => networks.free_subnet(family, offered).await?,
+    };
+    found.ok_or_else(|| {
+        PluginCallError::Rejected(
+            "the default pools have no free subnet: add --subnet, or remove unused networks with `weft network prune`".to_owned(),
+        )
+    })
+}
