@@ -46,7 +46,7 @@ pub(super) fn keep_mounts(
 /// Returns the commands that replace the root file system by that in [`ENGINE_ROOT`], if it is set. The files of the host and the
 /// program keep their paths.
 fn change_root(directory: &Path, program: &Path) -> String {
-    let Some(root) = std::env::var_os(ENGINE_ROOT) else {
+    let Some(root) = std::env::var_os(ENGINE_ROOT).filter(|root| !root.is_empty()) else {
         return String::new();
     };
     let (root, at) = (root.to_string_lossy(), directory.display());

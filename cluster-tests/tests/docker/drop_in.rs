@@ -4,7 +4,6 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -20,14 +19,8 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::json;
-use tokio::{
-    net::UdpSocket,
-    time::{Instant, sleep},
-};
-use weft::{
-    api::http::types::CreateNetwork,
-    core::{overlay::is_encrypted, policy::NetworkPolicy},
-};
+use tokio::net::UdpSocket;
+use weft::core::{overlay::is_encrypted, policy::NetworkPolicy};
 
 use super::{WEFT, created::docker, instructions::until_status, step, until_driver};
 
@@ -82,7 +75,6 @@ async fn network_of_compose_follows_its_file() -> anyhow::Result<()> {
 
     step(unused_network_does_not_block_its_subnet(one, two)).await?;
     step(changed_definition_is_applied_or_explained(one, two)).await?;
-    step(busy_daemon_leaves_time_to_replace_a_network(one)).await?;
     engines.end()
 }
 
@@ -415,7 +407,6 @@ networks: {{default: {{driver: weft, ipam: {{driver: weft, config: [{{subnet: 10
     );
     ensure!(refused.contains("weft network rm old_default"), "{refused}");
     two.compose("old", &file, "down").await?;
-    until_driver(two, "old_default", "weft").await?;
     docker(
         two,
         &format!("{CREATE} --ipam-opt weft.network=old_default second"),
@@ -456,18 +447,11 @@ async fn changed_definition_is_applied_or_explained(
         let labels = json!({"com.docker.compose.project": "shop"});
         let request = json!({"Name": "shop", "CheckDuplicate": true, "Driver": "weft", "IPAM": {"Driver": "weft"}, "Labels": labels, "Options": options, "Internal": is_internal});
         let engine = host.engine_api();
-        until(
-            "the network is replaced before its copy returns",
-            async || {
-                // It is missing at first.
-                let _ = engine.delete("/networks/shop").await;
-                engine
-                    .post::<serde_json::Value>("/networks/create", &request)
-                    .await?;
-                Ok(Observation::Satisfied(()))
-            },
-        )
-        .await?;
+        // It is missing at first.
+        let _ = engine.delete("/networks/shop").await;
+        engine
+            .post::<serde_json::Value>("/networks/create", &request)
+            .await?;
         docker(host, &format!("run --rm --network shop {IMAGE} ip link")).await
     };
 
@@ -513,47 +497,17 @@ async fn changed_definition_is_applied_or_explained(
     Ok(())
 }
 
-/// Another network appears at different moments of the removal. A slow machine can only lengthen the measured time.
-async fn busy_daemon_leaves_time_to_replace_a_network(host: &EngineHost) -> anyhow::Result<()> {
-    const RESTORE_DELAY: Duration = Duration::from_millis(50);
-    let engine = host.engine_api();
-    let client = host.client();
-    let has_copy = async || {
-        let copy = engine.get::<serde_json::Value>("/networks/shop").await;
-        copy.is_ok()
-    };
-    for round in 0..15 {
-        let other = CreateNetwork::overlay(format!("other{round}").parse()?);
-        let remove = async {
-            sleep(Duration::from_millis(4 * round)).await;
-            let began = Instant::now();
-            engine.delete("/networks/shop").await?;
-            while !has_copy().await {
-                ensure!(began.elapsed() < DEADLINE, "the copy does not return");
-                sleep(Duration::from_millis(2)).await;
-            }
-            Ok(began.elapsed())
-        };
-
-        let (created, missing_for) = tokio::join!(client.network_create(&other), remove);
-
-        created?;
-        ensure!(
-            missing_for? >= RESTORE_DELAY,
-            "round {round}: the copy returned too early"
-        );
-        until_driver(host, other.name.as_str(), "weft").await?;
-    }
-    Ok(())
-}
-
-async fn start(host: &EngineHost, name: &str, options: &str) -> anyhow::Result<()> {
+pub(super) async fn start(host: &EngineHost, name: &str, options: &str) -> anyhow::Result<()> {
     let run = format!("run --detach --name {name} --stop-signal KILL {options} {IMAGE} sleep 600");
     docker(host, &run).await.map(drop)
 }
 
 /// Waits until a new container resolves a name.
-async fn until_first(host: &EngineHost, options: &str, name: &str) -> anyhow::Result<()> {
+pub(super) async fn until_first(
+    host: &EngineHost,
+    options: &str,
+    name: &str,
+) -> anyhow::Result<()> {
     let run = format!("run --rm {options} {IMAGE} nslookup -type=a {name}");
     until("the name resolves", async || {
         docker(host, &run).await.map(|_| Observation::Satisfied(()))
@@ -561,7 +515,11 @@ async fn until_first(host: &EngineHost, options: &str, name: &str) -> anyhow::Re
     .await
 }
 
-async fn address(host: &EngineHost, container: &str, network: &str) -> anyhow::Result<IpAddr> {
+pub(super) async fn address(
+    host: &EngineHost,
+    container: &str,
+    network: &str,
+) -> anyhow::Result<IpAddr> {
     let inspect = format!(
         "inspect --format {{{{.NetworkSettings.Networks.{network}.IPAddress}}}} {container}"
     );

@@ -3,6 +3,7 @@
 mod aliases;
 mod applications;
 mod beside_engine;
+mod boot;
 mod clients;
 mod created;
 mod drop_in;
@@ -22,6 +23,7 @@ mod matrix;
 mod names;
 mod podman;
 mod policy;
+mod projects;
 mod readme;
 mod restarts;
 mod rollback;

@@ -23,7 +23,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{Engines, GATEWAY};
+use super::{EngineHost, Engines, GATEWAY};
 
 const PORT: u16 = 53;
 const TTL: u32 = 60;
@@ -58,16 +58,21 @@ impl PublicDns {
         let add = format!("address add {gateway}/64 dev shared nodad");
         engines.underlay.ip(&add).await?;
         for host in engines.hosts() {
-            // Otherwise a new bridge does not answer for a second.
-            host.shell("echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad", &[])
-                .await?;
-            let add = format!("address add fd77::{}/64 dev eth0 nodad", host.number);
-            host.namespace.ip(&add).await?;
-            host.namespace
-                .ip(&format!("route add default via {gateway}"))
-                .await?;
+            Self::use_ipv6_gateway(host).await?;
         }
         Ok(())
+    }
+
+    /// Gives one host its address and its route again, after a reboot.
+    pub async fn use_ipv6_gateway(host: &EngineHost) -> anyhow::Result<()> {
+        // Otherwise a new bridge does not answer for a second.
+        host.shell("echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad", &[])
+            .await?;
+        let add = format!("address add fd77::{}/64 dev eth0 nodad", host.number);
+        host.namespace.ip(&add).await?;
+        host.namespace
+            .ip(&format!("route add default via {}", Self::IPV6_GATEWAY))
+            .await
     }
 
     /// Starts both servers for UDP and TCP, and writes the first one into `/etc/resolv.conf` of each host.

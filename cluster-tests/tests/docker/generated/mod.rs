@@ -3,6 +3,7 @@
 //! Each generated project runs twice: with bridges on one host, and with Weft on two. All containers get the same questions.
 
 mod differences;
+pub(super) mod life;
 mod project;
 mod questions;
 mod runtime;
@@ -14,6 +15,7 @@ use cluster_tests::cluster::{Engines, Observation, PublicDns, until};
 
 use self::{
     differences::{DOCUMENTED, Difference},
+    life::{LifeHistory, LifeRun, ProjectLife},
     project::{Project, Variant},
     questions::{Answers, Questioner},
     runtime::Runtime,
@@ -22,13 +24,17 @@ use super::WEFT;
 
 /// The seeds of the gate. Together they show every documented difference.
 const GATE_SEEDS: [u64; 3] = [0, 1, 10];
+/// The seeds of the gate for projects with a life: one for each kind of boot.
+const LIFE_SEEDS: [u64; 2] = [0, 1];
 /// Maximum number of differences in an error.
 const SHOWN_MAX: usize = 30;
 
 /// The runtime that a test uses.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RuntimeKind {
     Docker,
+    /// Docker, and each project has a [life](ProjectLife) before the questions.
+    DockerWithLife,
     Podman,
 }
 
@@ -38,25 +44,33 @@ async fn projects_behave_as_with_bridges() -> anyhow::Result<()> {
     compare(RuntimeKind::Docker).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker, nft and musl-gcc"]
+async fn projects_live_as_with_bridges() -> anyhow::Result<()> {
+    compare(RuntimeKind::DockerWithLife).await
+}
+
 /// Compares the projects of the gate, or of the seeds in `WEFT_SEEDS`, such as `100..130`.
 #[expect(
     clippy::print_stderr,
     reason = "shown if the test fails or with --nocapture"
 )]
 pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
+    let has_life = kind == RuntimeKind::DockerWithLife;
     let chosen = std::env::var("WEFT_SEEDS").ok();
     let seeds = match chosen.as_ref().map(|range| range.split_once("..")) {
         Some(range) => {
             let (first, end) = range.context("WEFT_SEEDS is not FIRST..END")?;
             (first.parse()?..end.parse()?).collect()
         }
+        None if has_life => LIFE_SEEDS.to_vec(),
         None => GATE_SEEDS.to_vec(),
     };
     let mut engines = Engines::start(WEFT, 2).await?;
     let _dns = PublicDns::start(&engines).await?;
     PublicDns::add_ipv6_gateway(&engines).await?;
     let runtime = match kind {
-        RuntimeKind::Docker => Runtime::docker(&mut engines).await?,
+        RuntimeKind::Docker | RuntimeKind::DockerWithLife => Runtime::docker(&mut engines).await?,
         RuntimeKind::Podman => Runtime::podman(&mut engines).await?,
     };
     engines.start_weft().await?;
@@ -64,14 +78,22 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
     let mut seen = BTreeSet::new();
     let mut failures = Vec::new();
     for seed in seeds {
-        match compare_project(&engines, runtime, &Project::generate(seed)).await {
+        let mut project = Project::generate(seed);
+        let life = if has_life {
+            ProjectLife::generate(seed, &mut project)
+        } else {
+            ProjectLife::default()
+        };
+        match compare_project(&mut engines, runtime, &project, &life).await {
             Ok(rows) => {
                 eprintln!("seed {seed}: {rows:?}");
                 seen.extend(rows);
             }
             Err(error) => failures.push(format!("seed {seed}: {error:#}")),
         }
-        remove_project(&engines, runtime).await?;
+        remove_project(&engines, runtime)
+            .await
+            .with_context(|| failures.join("\n\n"))?;
     }
 
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
@@ -81,7 +103,7 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
         .filter(|row| !seen.contains(row))
         .collect();
     ensure!(
-        chosen.is_some() || unseen.is_empty(),
+        chosen.is_some() || has_life || unseen.is_empty(),
         "documented, but not found: {unseen:?}"
     );
     engines.end()
@@ -89,11 +111,20 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
 
 /// Returns the documented differences that a project shows, or the others as an error.
 async fn compare_project(
-    engines: &Engines,
+    engines: &mut Engines,
     runtime: Runtime,
     project: &Project,
+    life: &ProjectLife,
 ) -> anyhow::Result<BTreeSet<&'static str>> {
-    let containers = &runtime.start(engines, project, Variant::Bridges).await?;
+    let variant = Variant::Bridges;
+    let mut run = LifeRun {
+        engines,
+        runtime,
+        project,
+        variant,
+    };
+    let history = run.run(life, &LifeHistory::new()).await?;
+    let containers = &runtime.containers(engines, project, variant).await?;
     let expected = Questioner {
         runtime,
         project,
@@ -103,7 +134,15 @@ async fn compare_project(
     .await?;
     runtime.remove_all(engines).await?;
 
-    let containers = &runtime.start(engines, project, Variant::Weft).await?;
+    let variant = Variant::Weft;
+    let mut run = LifeRun {
+        engines,
+        runtime,
+        project,
+        variant,
+    };
+    run.run(life, &history).await?;
+    let containers = &runtime.containers(engines, project, variant).await?;
     until_names_are_known(engines, project).await?;
     let actual = Questioner {
         runtime,

@@ -74,6 +74,7 @@ pub(super) struct ProjectService {
     has_extra_host: bool,
     has_user_namespace: bool,
     pub(super) firewall: Option<ContainerFirewall>,
+    pub(super) restart: Option<&'static str>,
 }
 
 #[derive(Debug)]
@@ -169,6 +170,7 @@ impl Project {
             has_extra_host: random.random_bool(0.2),
             has_user_namespace: random.random_bool(0.4),
             firewall: maybe(random, 0.4, &firewalls),
+            restart: None,
         };
         if service.has_user_namespace {
             // It would also block the engine, and Docker 20.10 then sends no answer.
@@ -215,12 +217,13 @@ impl Project {
         self.networks.iter().filter(is_used).collect()
     }
 
-    /// Returns the Compose file of a host.
+    /// Returns the Compose file of a host. Its networks have the revision as a label.
     pub(super) fn compose_file(
         &self,
         variant: Variant,
         host: usize,
         has_gateway_priority: bool,
+        revision: usize,
     ) -> String {
         let services = self.services_on(variant, host).map(|service| {
             let definition = self.compose_service(service, has_gateway_priority);
@@ -228,7 +231,9 @@ impl Project {
         });
         let networks = self.networks_on(variant, host).into_iter().map(|network| {
             let mut definition = json!({"internal": network.is_internal, "ipam": {}});
+            definition["labels"] = json!({"revision": revision.to_string()});
             if network.driver(variant) == "weft" {
+                definition["labels"]["prunable"] = json!("true");
                 definition["driver"] = json!("weft");
                 definition["ipam"]["driver"] = json!("weft");
             }
@@ -260,6 +265,7 @@ impl Project {
             "image": IMAGE,
             "command": service.command(),
             "stop_signal": "KILL",
+            "restart": service.restart,
             "scale": service.replicas,
             "networks": main.is_none().then(|| networks.collect::<Map<_, _>>()),
             "network_mode": main.map(|(_, main)| format!("service:{}", main.name)),

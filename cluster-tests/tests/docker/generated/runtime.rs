@@ -47,10 +47,6 @@ impl Runtime {
 
     /// Lets the engines use user namespaces, and masquerade IPv6.
     pub(crate) async fn docker(engines: &mut Engines) -> anyhow::Result<Self> {
-        let share = format!(
-            "echo daemon:{FIRST_ID}:65536 >subids; chmod 711 ..
-            for file in /etc/subuid /etc/subgid; do mount --bind subids $file; done"
-        );
         let format = ["version", "--format", "{{.Server.Version}}"];
         let version = engines.hosts()[0].docker(&format).await?;
         let major = version
@@ -62,7 +58,7 @@ impl Runtime {
         let settings =
             json!({"userns-remap": "daemon:daemon", "ip6tables": true, "experimental": major < 27});
         for at in 0..engines.hosts().len() {
-            engines.hosts()[at].shell(&share, &[]).await?;
+            share_user_ids(&engines.hosts()[at]).await?;
             engines.host(at).restart_engine_with(&settings).await?;
         }
         images::import(engines.hosts(), IMAGE, RECIPE).await?;
@@ -100,12 +96,13 @@ impl Runtime {
     }
 
     /// Starts a project on one host after the other.
-    pub(super) async fn start<'a>(
+    pub(super) async fn start(
         self,
-        engines: &'a Engines,
-        project: &'a Project,
+        engines: &Engines,
+        project: &Project,
         variant: Variant,
-    ) -> anyhow::Result<Vec<RunningContainer<'a>>> {
+        revision: usize,
+    ) -> anyhow::Result<()> {
         let hosts = engines.hosts();
         for (at, host) in hosts.iter().enumerate() {
             let networks = project.networks_on(variant, at);
@@ -116,22 +113,32 @@ impl Runtime {
                 host.podman(&project.podman_script(variant, at), "").await?;
                 continue;
             };
-            let file = project.compose_file(variant, at, version >= 28);
+            let file = project.compose_file(variant, at, version >= 28, revision);
             host.compose(&project.name, &file, "up --detach").await?;
-            if version < 25 {
-                // These engines drop the neighbour discovery in an internal bridge.
-                host.shell(
-                    "ip6tables -I FORWARD -p icmpv6 --icmpv6-type neighbour-solicitation -j ACCEPT",
-                    &[],
-                )
-                .await?;
-            }
-            for network in networks
+            // Later, the second host creates its own copies.
+            let shared = networks
                 .iter()
-                .filter(|network| network.driver(variant) == "weft")
-            {
+                .filter(|network| network.driver(variant) == "weft" && revision == 0);
+            for network in shared {
                 until_driver(&hosts[1], &network.name, "weft").await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Prepares the containers of a project for the questions, and returns them.
+    pub(super) async fn containers<'a>(
+        self,
+        engines: &'a Engines,
+        project: &'a Project,
+        variant: Variant,
+    ) -> anyhow::Result<Vec<RunningContainer<'a>>> {
+        let hosts = engines.hosts();
+        if matches!(self, Self::Docker(..25)) {
+            // These engines drop the neighbour discovery in an internal bridge.
+            let accept =
+                "ip6tables -I FORWARD -p icmpv6 --icmpv6-type neighbour-solicitation -j ACCEPT";
+            hosts[0].shell(accept, &[]).await?;
         }
         let mut containers = Vec::new();
         for (name, service) in project.containers() {
@@ -239,6 +246,15 @@ impl Runtime {
                 .and_then(|(_, settings)| settings["IPAddress"].as_str()?.parse().ok()),
         })
     }
+}
+
+/// Gives the engine of a host the ids for user namespaces, until its next reboot.
+pub(super) async fn share_user_ids(host: &EngineHost) -> anyhow::Result<()> {
+    let share = format!(
+        "echo daemon:{FIRST_ID}:65536 >subids; chmod 711 ..
+        for file in /etc/subuid /etc/subgid; do mount --bind subids $file; done"
+    );
+    host.shell(&share, &[]).await.map(drop)
 }
 
 impl RunningContainer<'_> {

@@ -1,0 +1,143 @@
+//! The start and the stop of an engine, and containers that fail because of Weft.
+
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use anyhow::ensure;
+use cluster_tests::cluster::{EngineHost, Engines, Observation, until};
+use serde_json::json;
+
+use super::{
+    WEFT,
+    created::docker,
+    drop_in::{address, start, until_first},
+    generated::life::crash,
+    instructions::until_status,
+    run_once, until_driver, until_joined,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_is_reported_and_started_after_a_fault_of_weft() -> anyhow::Result<()> {
+    let mut engines = start_hosts(1, "").await?;
+    let host = engines.host(0);
+    for (name, policy) in [
+        ("always", "always"),
+        ("failure", "on-failure"),
+        ("never", "no"),
+        ("stopped", "always"),
+    ] {
+        start(host, name, &format!("--network app --restart {policy}")).await?;
+    }
+    start(
+        host,
+        "sidecar",
+        "--network container:always --restart always",
+    )
+    .await?;
+    docker(host, "stop stopped").await?;
+    until_joined(host, &["always", "failure", "never"]).await?;
+    let before = address(host, "always", "app").await?;
+
+    host.stop_weft()?;
+    let away = host.refuse_engine()?;
+    for name in ["always", "failure", "never", "sidecar"] {
+        crash(host, name).await?;
+    }
+    ensure!(docker(host, "start never").await.is_err());
+    drop(away);
+    host.start_weft(&["--dataplane", "none"])?;
+    host.until_up().await?;
+
+    until_status(host, "container always could not start").await?;
+    host.stop_weft()?;
+    host.start_weft(&[])?;
+    until_running(host, &["always", "failure", "sidecar"]).await?;
+    ensure!(address(host, "always", "app").await? == before);
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_has_names_and_permissions_while_another_one_delays_the_engine()
+-> anyhow::Result<()> {
+    let mut engines = start_hosts(2, "--option weft.policy=enforce").await?;
+    let host = engines.host(0);
+    let runtime = host.directory().join("slow");
+    let hold = host.directory().join("hold");
+    let script = format!(
+        "#!/bin/sh\ncase \"$*\" in *' create '*) while [ -e {} ]; do sleep 0.2; done ;; esac\nexec runc \"$@\"\n",
+        hold.display()
+    );
+    fs::write(&runtime, script)?;
+    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755))?;
+    host.restart_engine_with(&json!({"runtimes": {"slow": {"path": runtime}}}))
+        .await?;
+    start(host, "slow", "--runtime slow --restart always").await?;
+    start(
+        host,
+        "shop",
+        "--network app --network-alias store --label weft.allow=any --restart always",
+    )
+    .await?;
+    until_first(&engines.hosts()[1], "--network app", "store").await?;
+
+    fs::write(&hold, "")?;
+    engines.host(0).stop_engine()?;
+    engines.host(0).start_engine()?;
+
+    let reached = until("the other host reaches the container", async || {
+        run_once(&engines.hosts()[1], "ping -c 1 -W 2 store")
+            .await
+            .map(Observation::Satisfied)
+    });
+    let reached = reached.await;
+    fs::remove_file(hold)?;
+    reached?;
+    until_running(&engines.hosts()[0], &["shop", "slow"]).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn engine_does_not_wait_for_a_request_of_weft_when_it_stops() -> anyhow::Result<()> {
+    let mut engines = start_hosts(1, "").await?;
+    let host = engines.host(0);
+
+    host.stop_engine()?;
+
+    let logged = fs::read_to_string(host.directory().join("engine.log"))?;
+    ensure!(
+        !logged.contains("Error shutting down http server"),
+        "{logged}"
+    );
+    engines.end()
+}
+
+/// Starts hosts with the network `app`.
+async fn start_hosts(count: u8, options: &str) -> anyhow::Result<Engines> {
+    let mut engines = Engines::start(WEFT, count).await?;
+    engines.start_weft().await?;
+    let create = ["network", "create", "app"]
+        .into_iter()
+        .chain(options.split_whitespace());
+    engines.hosts()[0]
+        .weft(&Vec::from_iter(create))
+        .await?
+        .done()?;
+    for host in engines.hosts() {
+        until_driver(host, "app", "weft").await?;
+    }
+    Ok(engines)
+}
+
+/// Waits until exactly these containers run, and the status has no problem.
+async fn until_running(host: &EngineHost, expected: &[&str]) -> anyhow::Result<()> {
+    until(&format!("{expected:?} run"), async || {
+        host.weft(&["status", "--check"]).await?.done()?;
+        let listed = docker(host, "ps --format {{.Names}}").await?;
+        let mut running: Vec<&str> = listed.lines().collect();
+        running.sort_unstable();
+        Ok(Observation::when(running == expected, || listed.clone()))
+    })
+    .await
+}

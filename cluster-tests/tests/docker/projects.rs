@@ -1,0 +1,255 @@
+//! Compose projects with several networks, or on several hosts.
+
+use anyhow::{Context, bail, ensure};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
+use futures_util::future::try_join_all;
+use serde_json::{Value, json};
+use weft::core::policy::NetworkPolicy;
+
+use super::{
+    WEFT,
+    created::docker,
+    drop_in::{address, start},
+    instructions::until_status,
+    run_in, step, until_driver,
+};
+
+const NETWORKS: [&str; 4] = ["a", "b", "c", "d"];
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn no_race_decides_about_a_network() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 2).await?;
+    engines.start_weft().await?;
+
+    step(parallel_requests_of_all_engines_are_usable_at_once(
+        &engines,
+    ))
+    .await?;
+    step(file_with_four_networks_starts_at_once(
+        &engines.hosts()[0],
+        3,
+    ))
+    .await?;
+    step(changed_file_reaches_weft_after_down(&mut engines)).await?;
+    step(stopped_container_keeps_its_settings_after_prune(
+        &engines.hosts()[0],
+    ))
+    .await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn before_release_four_networks_start_fifty_times() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+
+    file_with_four_networks_starts_at_once(&engines.hosts()[0], 50).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn second_database_is_reported_unless_it_is_a_replica() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 2).await?;
+    engines.start_weft().await?;
+    let [one, two] = engines.hosts() else {
+        bail!("expected two hosts")
+    };
+    let mut file = project(&["default"]);
+    file["services"]["db"] = file["services"]["app"].clone();
+    file["services"]["db"]["volumes"] = json!(["/data"]);
+    file["services"]["app"]["depends_on"] = json!(["db"]);
+
+    for host in [one, two] {
+        host.compose("shop", &file.to_string(), "up --detach app")
+            .await?;
+        until_driver(two, "shop_default", "weft").await?;
+    }
+
+    for host in [one, two] {
+        until_status(host, "the name db in network shop_default leads to").await?;
+    }
+    file["services"]["db"]["labels"] = json!({"weft.replicas": "true"});
+    two.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+    run_in(two, "shop_default", "nslookup -type=a db").await?;
+    let status = two.weft(&["status"]).await?;
+    ensure!(!status.done()?.contains("leads to"), "{status:?}");
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn backend_reaches_itself_by_the_name_of_its_service() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+    let host = &engines.hosts()[0];
+    docker(host, "network create --driver weft --ipam-driver weft app").await?;
+
+    start(
+        host,
+        "studio-1",
+        "--network app --network-alias studio --label weft.service=studio",
+    )
+    .await?;
+
+    let service = until("the service exists", async || {
+        Ok(Observation::Satisfied(
+            host.client().service("app", "studio").await?.addresses[0].to_string(),
+        ))
+    })
+    .await?;
+    until("the long name has the service's address", async || {
+        let found = docker(host, "exec studio-1 nslookup -type=a studio.app").await?;
+        Ok(Observation::when(found.contains(&service), || found))
+    })
+    .await?;
+    let own = address(host, "studio-1", "app").await?;
+    docker(host, &format!("exec studio-1 httpd -p {own}:80 -h /www")).await?;
+    host.weft(&["endpoint", "drain", "studio-1"])
+        .await?
+        .done()?;
+    docker(host, "exec studio-1 wget -qO- http://studio/").await?;
+    let of_client = run_in(host, "app", "nslookup -type=a studio").await?;
+    ensure!(of_client.contains(&service), "{of_client}");
+    engines.end()
+}
+
+/// Both engines are offered the same subnets.
+async fn parallel_requests_of_all_engines_are_usable_at_once(
+    engines: &Engines,
+) -> anyhow::Result<()> {
+    let hosts = engines.hosts();
+    let all = || {
+        hosts
+            .iter()
+            .flat_map(|host| NETWORKS.map(|key| (host, format!("{}{key}", host.name()))))
+    };
+
+    try_join_all(all().map(async |(host, name)| {
+        let request = json!({"Name": name, "Driver": "weft", "IPAM": {"Driver": "weft"}});
+        host.engine_api()
+            .post::<Value>("/networks/create", &request)
+            .await?;
+        start(host, &name, &format!("--network {name}")).await
+    }))
+    .await?;
+
+    for (host, name) in all() {
+        let other = hosts
+            .iter()
+            .find(|other| other.name() != host.name())
+            .context("one host")?;
+        until_driver(other, &name, "weft").await?;
+        let address = address(host, &name, &name).await?;
+        run_in(other, &name, &format!("ping -c 1 {address}")).await?;
+        docker(host, &format!("rm --force {name}")).await?;
+    }
+    for (host, name) in all() {
+        until("the engine shows the subnet", async || {
+            check_subnet(host, &name).await.map(Observation::Satisfied)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Each project starts twice: the cluster lacks its networks, and then has them.
+async fn file_with_four_networks_starts_at_once(
+    host: &EngineHost,
+    rounds: usize,
+) -> anyhow::Result<()> {
+    let file = project(&NETWORKS).to_string();
+    let has_name_locks = docker(host, "version --format {{.Server.Version}}")
+        .await?
+        .as_str()
+        >= "25";
+    for round in 0..rounds {
+        let name = format!("four{}", round / 2);
+
+        host.compose(&name, &file, "up --detach").await?;
+
+        for key in NETWORKS.iter().filter(|_| has_name_locks || round < 2) {
+            check_subnet(host, &format!("{name}_{key}")).await?;
+        }
+        host.compose(&name, &file, "down").await?;
+    }
+    Ok(())
+}
+
+async fn changed_file_reaches_weft_after_down(engines: &mut Engines) -> anyhow::Result<()> {
+    let mut file = project(&["default"]);
+    let host = engines.host(0);
+    host.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+
+    host.compose("shop", &file.to_string(), "down").await?;
+    host.kill_weft()?;
+    host.start_weft(&[])?;
+    host.until_up().await?;
+    // Its copy proves that the daemon has compared the networks.
+    until("a network is created", async || {
+        host.weft(&["network", "create", "witness"]).await?.done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+    until_driver(host, "witness", "weft").await?;
+
+    ensure!(
+        docker(host, "network inspect shop_default").await.is_err(),
+        "the copy has returned"
+    );
+    file["networks"]["default"]["driver_opts"] = json!({"weft.policy": "enforce"});
+    host.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+    let network = host.client().network("shop_default").await?.network;
+    ensure!(NetworkPolicy::of(&network).is_enforced(), "{network:?}");
+    let other = &engines.hosts()[1];
+    docker(other, "network rm shop_default").await?;
+    until_driver(other, "shop_default", "weft").await
+}
+
+async fn stopped_container_keeps_its_settings_after_prune(host: &EngineHost) -> anyhow::Result<()> {
+    let mac = "02:11:22:33:44:66";
+    let mut file = project(&["default"]);
+    file["services"]["app"]["mac_address"] = json!(mac);
+    host.compose("kept", &file.to_string(), "up --detach")
+        .await?;
+
+    for _ in 0..2 {
+        docker(host, "stop kept_app_1").await?;
+        docker(host, "network prune --force").await?;
+        until("the container starts", async || {
+            docker(host, "start kept_app_1")
+                .await
+                .map(Observation::Satisfied)
+        })
+        .await?;
+
+        let links = docker(host, "exec kept_app_1 ip link").await?;
+        ensure!(links.contains(mac), "{links}");
+    }
+    Ok(())
+}
+
+async fn check_subnet(host: &EngineHost, name: &str) -> anyhow::Result<()> {
+    let subnet = host.client().network(name).await?.network.subnets[0].prefix;
+    let listed = docker(host, &format!("network inspect {name}")).await?;
+    ensure!(
+        listed.contains(&format!("\"{subnet}\"")),
+        "{name} has {subnet}: {listed}"
+    );
+    Ok(())
+}
+
+/// Returns a Compose file with the service `app` in these networks.
+fn project(networks: &[&str]) -> Value {
+    let app = json!({"image": IMAGE, "command": "sleep 600", "stop_signal": "KILL", "networks": networks});
+    let mut file = json!({"version": "2.4", "services": {"app": app}});
+    for key in networks {
+        file["networks"][key] = json!({"driver": "weft", "ipam": {"driver": "weft"}});
+    }
+    file
+}
