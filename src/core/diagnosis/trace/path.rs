@@ -62,6 +62,18 @@ impl TracedPath<'_> {
             Ok(all) if all.iter().any(|it| plan.addresses.contains(it)) => {
                 return Stage::Name.passed(format!("{meaning}; {name} resolves to {}", list(all)));
             }
+            Ok(all)
+                if plan.backends.is_some()
+                    && plan
+                        .source
+                        .record
+                        .addresses()
+                        .any(|own| all.contains(&own.0.addr())) =>
+            {
+                return Stage::Name.passed(format!(
+                    "{meaning}; in {source}, which has that name, {name} resolves to the container itself"
+                ));
+            }
             Ok(all) if all.is_empty() => "no address".to_owned(),
             Ok(all) => list(all),
             // Loopback needs a neighbour entry, too.
