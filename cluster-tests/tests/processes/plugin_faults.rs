@@ -153,7 +153,7 @@ async fn first_check_after_a_start_reports_a_dead_plugin() -> anyhow::Result<()>
     created.await?.done()?;
     drop(plugin);
 
-    for command in ["status --check", "status --all", "doctor"] {
+    for command in ["status --check", "status --all --check", "doctor"] {
         cluster[0].stop().await?;
         cluster[0].start()?;
         cluster[0].until_ready().await?;
@@ -161,7 +161,7 @@ async fn first_check_after_a_start_reports_a_dead_plugin() -> anyhow::Result<()>
         let shown = cluster[0].run_line(command).await?;
 
         ensure!(
-            shown.stdout.contains("plugin mine of network app"),
+            shown.code != Some(0) && shown.stdout.contains("plugin mine of network app"),
             "{shown:?}"
         );
     }
