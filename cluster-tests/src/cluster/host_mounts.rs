@@ -43,8 +43,8 @@ pub(super) fn keep_mounts(
     Ok(child)
 }
 
-/// Returns the commands that replace the root file system by that in [`ENGINE_ROOT`], if it is set. The files of the host and the
-/// program keep their paths.
+/// Returns the commands that replace the root file system by that in [`ENGINE_ROOT`], if it is set. The files of the host, the
+/// program and the tools beside that root keep their paths.
 fn change_root(directory: &Path, program: &Path) -> String {
     let Some(root) = std::env::var_os(ENGINE_ROOT).filter(|root| !root.is_empty()) else {
         return String::new();
@@ -54,7 +54,7 @@ fn change_root(directory: &Path, program: &Path) -> String {
     let layers = format!("lowerdir={root},upperdir={at}/changes,workdir={at}/work");
     format!(
         "mkdir -p {at}/changes {at}/work {at}/root && mount -t overlay -o {layers} overlay {at}/root &&
-         for shared in /proc /sys /dev /run /tmp {program}; do
+         for shared in /proc /sys /dev /run /tmp {program} $(dirname {root}); do
              mkdir -p {at}/root$shared && mount --rbind $shared {at}/root$shared || exit
          done &&
          cd {at}/root && mkdir -p former && pivot_root . former && cd / && umount -l former &&"
