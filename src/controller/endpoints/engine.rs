@@ -269,6 +269,18 @@ impl EngineEndpoints {
         Ok(last)
     }
 
+    /// Returns the addresses of removed endpoints that a user had chosen. Their containers accept no other ones.
+    #[doc(hidden)]
+    pub async fn fixed_addresses(
+        &self,
+        network: NetworkId,
+        family: Family,
+    ) -> Result<BTreeSet<IpAddr>, ControllerError> {
+        let former = self.addresses.former_addresses(network, family).await?;
+        let fixed = former.into_iter().filter(|former| former.is_fixed);
+        Ok(fixed.map(|former| former.address).collect())
+    }
+
     /// Stores the addresses of a container's endpoints for its next start. Those in other networks remain.
     #[doc(hidden)]
     pub async fn remember_container(

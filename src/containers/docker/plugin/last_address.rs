@@ -77,8 +77,12 @@ async fn addresses_of_starting(
     family: Family,
 ) -> Result<Vec<IpAddr>, PluginCallError> {
     let engine = &state.controller.engine;
-    let stopped = engine.stopped_containers(network, family).await?;
-    let by_name = engine.last_addresses(network, family).await?;
+    let mut stopped = engine.stopped_containers(network, family).await?;
+    let mut by_name = engine.last_addresses(network, family).await?;
+    // Their containers may start at the same time, and name them in their requests.
+    let fixed = engine.fixed_addresses(network, family).await?;
+    stopped.retain(|container| !fixed.contains(&container.address));
+    by_name.retain(|(_, address)| !fixed.contains(address));
     let by_id = stopped.iter().take(STOPPED_MAX).filter_map(|container| {
         let id = container.id.get(..ID_DIGITS)?;
         Some((Name::new(id).ok()?, container.address))
