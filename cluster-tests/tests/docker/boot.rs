@@ -31,16 +31,17 @@ async fn container_is_reported_and_started_after_a_fault_of_weft() -> anyhow::Re
     start(
         host,
         "sidecar",
-        "--network container:always --restart always",
+        "--network container:always --ipc shareable --restart always",
     )
     .await?;
+    start(host, "watcher", "--ipc container:sidecar --restart always").await?;
     docker(host, "stop stopped").await?;
     until_joined(host, &["always", "failure", "never"]).await?;
     let before = address(host, "always", "app").await?;
 
     host.stop_weft()?;
     let away = host.refuse_engine()?;
-    for name in ["always", "failure", "never", "sidecar"] {
+    for name in ["always", "failure", "never", "sidecar", "watcher"] {
         crash(host, name).await?;
     }
     ensure!(docker(host, "start never").await.is_err());
@@ -51,7 +52,7 @@ async fn container_is_reported_and_started_after_a_fault_of_weft() -> anyhow::Re
     until_status(host, "container always could not start").await?;
     host.stop_weft()?;
     host.start_weft(&[])?;
-    until_running(host, &["always", "failure", "sidecar"]).await?;
+    until_running(host, &["always", "failure", "sidecar", "watcher"]).await?;
     ensure!(address(host, "always", "app").await? == before);
     engines.end()
 }
@@ -94,6 +95,57 @@ async fn container_has_names_and_permissions_while_another_one_delays_the_engine
     fs::remove_file(hold)?;
     reached?;
     until_running(&engines.hosts()[0], &["shop", "slow"]).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_starts_when_a_leaked_reservation_of_its_address_has_ended() -> anyhow::Result<()>
+{
+    let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
+    let host = engines.host(0);
+    start(
+        host,
+        "fixed",
+        "--network app --ip 10.9.0.50 --restart always",
+    )
+    .await?;
+    host.stop_engine()?;
+    // As if the engine's release had been lost.
+    let request = json!({"PoolID": "weft/any/10.9.0.0/24", "Address": "10.9.0.50"});
+    host.plugin()
+        .call::<serde_json::Value>("IpamDriver.RequestAddress", &request)
+        .await?;
+
+    host.start_engine()?;
+
+    until_running(host, &["fixed"]).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn fixed_address_goes_to_no_other_container_after_a_power_cut() -> anyhow::Result<()> {
+    let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
+    let host = engines.host(0);
+    for number in 1..=3 {
+        let options = "--network app --restart always";
+        start(
+            host,
+            &format!("db{number}"),
+            &format!("{options} --ip 10.9.0.5{number}"),
+        )
+        .await?;
+        start(host, &format!("app{number}"), options).await?;
+    }
+
+    engines.reboot(0).await?;
+    let host = engines.host(0);
+    host.start_weft(&[])?;
+    host.until_up().await?;
+    host.start_engine()?;
+
+    until_running(host, &["app1", "app2", "app3", "db1", "db2", "db3"]).await?;
     engines.end()
 }
 

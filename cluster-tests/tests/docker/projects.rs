@@ -36,6 +36,59 @@ async fn no_race_decides_about_a_network() -> anyhow::Result<()> {
         &engines.hosts()[0],
     ))
     .await?;
+    step(host_that_has_joined_the_networks_starts_them_again(
+        &engines.hosts()[0],
+    ))
+    .await?;
+    step(down_and_up_need_no_leader(&mut engines)).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose 5"]
+async fn project_starts_on_two_hosts_at_once_with_compose_5() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 2).await?;
+    engines.start_weft().await?;
+    let hosts = engines.hosts();
+
+    for round in 0..3 {
+        let name = format!("both{round}");
+        let mut file = project(&NETWORKS);
+        file["networks"]["d"]["ipam"]["config"] = json!([{"subnet": format!("10.9.{round}.0/24")}]);
+        let file = file.to_string();
+
+        try_join_all(
+            hosts
+                .iter()
+                .map(|host| host.compose(&name, &file, "up --detach")),
+        )
+        .await?;
+
+        let container = format!("{name}_app_1");
+        for key in NETWORKS {
+            let other = address(&hosts[1], &container, &format!("{name}_{key}")).await?;
+            docker(&hosts[0], &format!("exec {container} ping -c 1 {other}")).await?;
+        }
+    }
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose 5"]
+async fn pruned_network_returns_with_compose_5() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+    let host = &engines.hosts()[0];
+    host.compose(
+        "shop",
+        &project(&["default"]).to_string(),
+        "run --rm -T app echo",
+    )
+    .await?;
+
+    docker(host, "network prune --force").await?;
+
+    until_driver(host, "shop_default", "weft").await?;
     engines.end()
 }
 
@@ -232,6 +285,43 @@ async fn stopped_container_keeps_its_settings_after_prune(host: &EngineHost) -> 
         ensure!(links.contains(mac), "{links}");
     }
     Ok(())
+}
+
+/// The engine passes over each offered subnet to which its host has a route.
+async fn host_that_has_joined_the_networks_starts_them_again(
+    host: &EngineHost,
+) -> anyhow::Result<()> {
+    let mut file = project(&["a", "b"]);
+    file["networks"]["b"]["ipam"]["config"] = json!([{"subnet": "10.9.0.0/24"}]);
+    let file = file.to_string();
+    host.compose("joined", &file, "up --detach").await?;
+    for network in ["joined_a", "joined_b"] {
+        host.weft(&["host", "join", network]).await?.done()?;
+    }
+
+    host.compose("joined", &file, "down").await?;
+    host.compose("joined", &file, "up --detach").await?;
+
+    let address = address(host, "joined_app_1", "joined_a").await?.to_string();
+    host.command(&["busybox", "ping", "-c", "1", &address])
+        .await?
+        .done()
+        .map(drop)
+}
+
+async fn down_and_up_need_no_leader(engines: &mut Engines) -> anyhow::Result<()> {
+    let file = project(&["default"]).to_string();
+    engines.hosts()[1]
+        .compose("alone", &file, "up --detach")
+        .await?;
+
+    engines.host(0).kill_weft()?;
+
+    for command in ["down", "up --detach"] {
+        engines.hosts()[1].compose("alone", &file, command).await?;
+    }
+    engines.host(0).start_weft(&[])?;
+    engines.host(0).until_up().await
 }
 
 async fn check_subnet(host: &EngineHost, name: &str) -> anyhow::Result<()> {

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, Weak},
     time::Duration,
 };
 
@@ -41,6 +41,8 @@ struct CreationState {
     rejections: BTreeMap<String, CreationRejection>,
     /// Prefixes from which the engine will take the subnets of its next bridges.
     next_bridges: Vec<Prefix>,
+    /// The unanswered requests for pools, each with the subnet that its user has chosen.
+    requests: Vec<Weak<Option<Prefix>>>,
     /// When the missing copies were removed.
     removed: BTreeMap<NetworkId, Instant>,
     /// The subnets of the copy that this node is creating.
@@ -53,9 +55,17 @@ struct CreationState {
 struct PoolOffer {
     /// Whether Weft has chosen the subnet, so that another one would do as well.
     is_automatic: bool,
+    /// Whether the engine has requested an address. It keeps a pool that overlaps a route unused, and requests another one.
+    is_used: bool,
     /// Whether the engine has completed its calls.
     is_created: bool,
     since: Instant,
+}
+
+impl PoolOffer {
+    fn is_taken(&self) -> bool {
+        self.is_used || self.since.elapsed() < CREATION_MAX
+    }
 }
 
 /// Why containers cannot use a network of the engine.
@@ -69,11 +79,31 @@ struct CreationRejection {
 }
 
 impl Creations {
+    /// Notes a request for a pool, until the result is dropped.
+    pub(super) fn begin_request(&self, chosen: Option<Prefix>) -> Arc<Option<Prefix>> {
+        let request = Arc::new(chosen);
+        let requests = &mut self.lock().requests;
+        requests.retain(|request| request.strong_count() > 0);
+        requests.push(Arc::downgrade(&request));
+        request
+    }
+
+    /// Returns the subnets in the unanswered requests.
+    pub(super) fn requested(&self) -> Vec<Prefix> {
+        let state = self.lock();
+        state
+            .requests
+            .iter()
+            .filter_map(|request| *request.upgrade()?)
+            .collect()
+    }
+
     /// Notes a subnet that was offered for a network without a name, or with one that the cluster lacks.
     pub(super) fn offer(&self, subnet: Prefix, is_automatic: bool) {
         let mut state = self.lock();
         let offer = PoolOffer {
             is_automatic,
+            is_used: false,
             is_created: false,
             since: Instant::now(),
         };
@@ -92,6 +122,20 @@ impl Creations {
     /// Returns the network that the request for a subnet has named.
     pub(super) fn named(&self, subnet: Prefix) -> Option<NetworkId> {
         self.lock().named.get(&subnet).copied()
+    }
+
+    /// Notes that the engine has requested an address of a subnet.
+    pub(super) fn mark_used(&self, subnet: Prefix) {
+        if let Some(offer) = self.lock().offers.get_mut(&subnet) {
+            offer.is_used = true;
+        }
+    }
+
+    /// Returns the offered subnets, without those that the engine has passed over.
+    pub(super) fn taken(&self) -> Vec<Prefix> {
+        let state = self.lock();
+        let taken = state.offers.iter().filter(|(_, offer)| offer.is_taken());
+        taken.map(|(subnet, _)| *subnet).collect()
     }
 
     /// Notes that the engine has completed its calls for a subnet.
@@ -140,17 +184,15 @@ impl Creations {
             .rejections
             .values()
             .any(|rejection| rejection.is_final && rejection.subnets.contains(&subnet));
-        // The engine keeps a pool that overlaps a route, and requests another one.
-        state.offers.get(&subnet).is_some_and(|offer| {
-            offer.is_automatic
-                && !is_rejected
-                && (offer.is_created || offer.since.elapsed() < CREATION_MAX)
-        })
+        state
+            .offers
+            .get(&subnet)
+            .is_some_and(|offer| offer.is_automatic && !is_rejected && offer.is_taken())
     }
 
-    /// Returns whether this node is creating a copy with a subnet.
-    pub(super) fn is_copying(&self, subnet: Prefix) -> bool {
-        self.lock().copying.contains(&subnet)
+    /// Returns the subnets of the copy that this node is creating.
+    pub(super) fn copying(&self) -> Vec<Prefix> {
+        self.lock().copying.clone()
     }
 
     pub(super) fn set_copying(&self, subnets: Vec<Prefix>) {
@@ -175,6 +217,10 @@ impl Creations {
         let state = self.lock();
         let mut offers = state.offers.values();
         offers.any(|offer| offer.since.elapsed() < CREATION_MAX)
+            || state
+                .requests
+                .iter()
+                .any(|request| request.strong_count() > 0)
     }
 
     /// Returns whether the engine lacks the copy of a network, and could have one.

@@ -22,6 +22,7 @@ pub(super) const RESERVED_OPTION: &str = "weft.reserved";
 pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 /// Driver option of an endpoint with its MAC address. Docker 25 to 28 ignore the usual setting when they connect an existing container.
 pub(super) const MAC_OPTION: &str = "weft.mac";
+const VERSION_LABEL: &str = "com.docker.compose.version";
 /// Options that newer engines add themselves.
 const ADDED_BY_ENGINE: [&str; 2] = [
     "com.docker.network.enable_ipv4",
@@ -69,7 +70,13 @@ impl NetworkDefinition {
             ranges: before.ranges.clone(),
             ..self.clone()
         };
-        if after == before {
+        // Another version of Compose is no change, so `up` needs no leader.
+        let without_version = |definition: &Self| {
+            let mut definition = definition.clone();
+            definition.labels.remove(VERSION_LABEL);
+            definition
+        };
+        if without_version(&after) == without_version(&before) {
             return None;
         }
         let mut options = added_options(network, &self.options);

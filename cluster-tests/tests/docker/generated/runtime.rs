@@ -114,7 +114,9 @@ impl Runtime {
                 continue;
             };
             let file = project.compose_file(variant, at, version >= 28, revision);
-            host.compose(&project.name, &file, "up --detach").await?;
+            // Otherwise Compose 5.5 connects its containers to a replaced network without their aliases.
+            host.compose(&project.name, &file, "up --detach --force-recreate")
+                .await?;
             // Later, the second host creates its own copies.
             let shared = networks
                 .iter()

@@ -21,7 +21,7 @@ use weft_plugin::{CallError, Client};
 
 use super::{
     ReconcileError,
-    listing::EngineContainer,
+    listing::{EngineContainer, EngineEvent},
     process::EngineProcess,
     stopped_containers::{ContainerSummary, list_containers},
 };
@@ -33,6 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Time limit of a request. A start may wait two minutes for a leader.
 const START_MAX: Duration = Duration::from_secs(180);
+/// A part of Weft's errors about a fixed address. The engine passes on only their text.
+const ADDRESS_IN_USE: &str = " is in use by ";
 
 /// The failed containers of one engine. Its size is proportional to the number of stopped containers.
 pub(super) struct FailedStarts {
@@ -42,8 +44,8 @@ pub(super) struct FailedStarts {
     driver: String,
     /// The problem of each failed container.
     failed: BTreeMap<String, String>,
-    /// The stopped containers that need no further inspection.
-    ignored: BTreeSet<String>,
+    /// The warning about each container that is not retried, because another one has its address.
+    conflicts: BTreeMap<String, String>,
 }
 
 /// Events that change which containers can start. All clones share them.
@@ -53,6 +55,32 @@ pub(in crate::docker) struct StartSignals {
     pub(in crate::docker) failure: Arc<Notify>,
     /// Whether the addresses of ended containers are released, so that each can get its own again.
     pub(super) is_released: watch::Sender<bool>,
+    /// The containers that have stopped for another reason. Only a user starts them, and sees the error if that fails.
+    ignored: watch::Sender<BTreeSet<String>>,
+}
+
+impl StartSignals {
+    /// Called for each run of the engine.
+    pub(super) fn reset(&self) {
+        self.is_released.send_replace(false);
+        self.ignored.send_modify(BTreeSet::clear);
+    }
+
+    pub(super) fn handle_event(&self, event: &EngineEvent) {
+        match event.action.as_str() {
+            "stop" => self.ignore(&event.actor.id),
+            "start" | "destroy" => self.forget(&event.actor.id),
+            _ => {}
+        }
+    }
+
+    fn forget(&self, id: &str) {
+        self.ignored.send_if_modified(|all| all.remove(id));
+    }
+
+    fn ignore(&self, id: &str) {
+        self.ignored.send_modify(|all| all.extend([id.to_owned()]));
+    }
 }
 
 impl FailedStarts {
@@ -69,7 +97,7 @@ impl FailedStarts {
             controller: controller.clone(),
             driver: driver.to_owned(),
             failed: BTreeMap::new(),
-            ignored: BTreeSet::new(),
+            conflicts: BTreeMap::new(),
         }
     }
 
@@ -82,9 +110,7 @@ impl FailedStarts {
             if !self.failed.is_empty() {
                 // The attempts of this task are failures, too.
                 sleep(pause.min(RETRY_MAX)).await;
-                self.ignored.clear();
             } else if timeout(pause, signals.failure.notified()).await.is_ok() {
-                self.ignored.clear();
                 pause = PAUSE_MIN;
                 sleep(pause).await;
             }
@@ -94,8 +120,13 @@ impl FailedStarts {
 
     /// Starts one container after the other, so that each is recognised and gets its last address.
     async fn start_all(&mut self, signals: &StartSignals) -> Result<(), ReconcileError> {
-        let found = self.search().await?;
-        self.failed = found.iter().cloned().collect();
+        let found = self.search(signals).await?;
+        self.conflicts
+            .retain(|id, _| signals.ignored.borrow().contains(id));
+        self.failed = found
+            .iter()
+            .map(|(id, container)| (id.clone(), problem(container)))
+            .collect();
         self.report();
         if found.is_empty() {
             return Ok(());
@@ -109,13 +140,28 @@ impl FailedStarts {
                 .wait_for(|is_released| *is_released),
         )
         .await;
-        for (id, _) in found {
+        for (id, container) in found {
             // The user may have started and stopped it meanwhile.
-            if self.problem(&id).await?.is_some() {
+            if self.inspect_failed(&id, signals).await?.is_some() {
                 let path = format!("/containers/{id}/start");
-                if let Err(error) = self.client.post::<IgnoredAny>(&path, &()).await {
-                    tracing::debug!(container = id, %error, "cannot start a container, retrying");
-                    continue;
+                match self.client.post::<IgnoredAny>(&path, &()).await {
+                    Ok(_) => {}
+                    // As on a bridge. It must not take the address when its successor on another host restarts.
+                    Err(error)
+                        if error.to_string().contains(ADDRESS_IN_USE)
+                            && *signals.is_released.borrow() =>
+                    {
+                        signals.ignore(&id);
+                        let name = container.name();
+                        let warning = format!(
+                            "container {name} could not start, because another one has its fixed address: free that and run `docker start {name}`, or remove it"
+                        );
+                        self.conflicts.insert(id.clone(), warning);
+                    }
+                    Err(error) => {
+                        tracing::debug!(container = id, %error, "cannot start a container, retrying");
+                        continue;
+                    }
                 }
             }
             self.failed.remove(&id);
@@ -124,63 +170,83 @@ impl FailedStarts {
         Ok(())
     }
 
-    /// Returns the failed containers with their problems. Each sidecar follows the container that has its network.
-    async fn search(&mut self) -> Result<Vec<(String, String)>, ReconcileError> {
+    /// Returns the containers that have failed because of Weft, then those that need a namespace of one of them.
+    async fn search(
+        &self,
+        signals: &StartSignals,
+    ) -> Result<Vec<(String, EngineContainer)>, ReconcileError> {
         let copies = self.controller.engine.networks().await?;
         let records = self.controller.context.network_list().await?;
+        let mut found = Vec::new();
         if copies.is_empty() && records.is_empty() {
-            return Ok(Vec::new());
+            return Ok(found);
         }
         self.process.until_accepting().await;
-        let stopped = list_containers(&self.client, &json!({"status": ["exited"]})).await?;
-        let ids: BTreeSet<&String> = stopped.iter().map(|container| &container.id).collect();
-        self.ignored.retain(|id| ids.contains(id));
-        let mut found: Vec<(String, String)> = Vec::new();
-        let (sidecars, others): (Vec<&ContainerSummary>, Vec<_>) =
-            stopped.iter().partition(|container| container.is_sidecar());
-        for container in others.iter().chain(&sidecars) {
-            let is_failed = |main: &&ContainerSummary| {
-                container.is_sidecar_of(main) && found.iter().any(|(id, _)| *id == main.id)
-            };
-            let needs_weft = self.failed.contains_key(&container.id)
-                || container.network_ids().any(|id| copies.contains_key(id))
+        let mut stopped = list_containers(&self.client, &json!({"status": ["exited"]})).await?;
+        let needs_weft = |container: &ContainerSummary| {
+            container.network_ids().any(|id| copies.contains_key(id))
                 || records
                     .iter()
                     .any(|record| container.refers_to(record.name.as_str()))
-                || (container.is_sidecar() && others.iter().any(is_failed));
-            if !needs_weft || self.ignored.contains(&container.id) {
-                continue;
+        };
+        stopped.sort_by_cached_key(|container| !needs_weft(container));
+        let mut others = Vec::new();
+        for listed in stopped {
+            let needs_weft = needs_weft(&listed);
+            if (needs_weft || !found.is_empty())
+                && let Some(container) = self.inspect_failed(&listed.id, signals).await?
+            {
+                let error = container.start_error();
+                let is_ours =
+                    needs_weft && error.is_some_and(|error| is_caused_by(&self.driver, error));
+                let list = if is_ours { &mut found } else { &mut others };
+                list.push((listed.id, container));
             }
-            match self.problem(&container.id).await? {
-                Some(problem) => found.push((container.id.clone(), problem)),
-                None => self.ignored.extend([container.id.clone()]),
-            }
+        }
+        while let Some(at) = others.iter().position(|(_, other)| {
+            found.iter().any(|(id, main)| {
+                other.shares_namespace_of(id) || other.shares_namespace_of(main.name())
+            })
+        }) {
+            found.push(others.swap_remove(at));
         }
         Ok(found)
     }
 
-    /// Returns `None` unless a container has a restart policy, and its last start has failed because of Weft.
-    async fn problem(&self, id: &str) -> Result<Option<String>, CallError> {
+    /// Returns `None` unless a container has a restart policy, and the engine has failed to start it.
+    async fn inspect_failed(
+        &self,
+        id: &str,
+        signals: &StartSignals,
+    ) -> Result<Option<EngineContainer>, CallError> {
+        if signals.ignored.borrow().contains(id) {
+            return Ok(None);
+        }
+        // Before the request, so that the event of a start during it is not undone.
+        signals.ignore(id);
         self.process.until_accepting().await;
-        let container: EngineContainer =
-            match self.client.get(&format!("/containers/{id}/json")).await {
-                // It was removed, or must not delay the others.
-                Err(CallError::Failed { .. } | CallError::TooLarge { .. }) => return Ok(None),
-                answer => answer?,
-            };
-        let error = container.start_error();
-        let error = error.filter(|error| container.restarts() && is_caused_by(&self.driver, error));
-        let name = container.name();
-        Ok(error.map(|error| format!(
-            "container {name} could not start, retrying (`docker update --restart no {name}` ends that): {}",
-            printable(error)
-        )))
+        let inspected = match self
+            .client
+            .get::<EngineContainer>(&format!("/containers/{id}/json"))
+            .await
+        {
+            Ok(container) if container.is_running() => Ok(None),
+            Ok(container) if container.restarts() && container.start_error().is_some() => {
+                Ok(Some(container))
+            }
+            Ok(_) | Err(CallError::TooLarge { .. }) => return Ok(None),
+            // It was removed.
+            Err(CallError::Failed { .. }) => Ok(None),
+            Err(error) => Err(error),
+        };
+        signals.forget(id);
+        inspected
     }
 
     fn report(&self) {
         let faults = Faults {
             problems: self.failed.values().cloned().collect(),
-            ..Faults::default()
+            warnings: self.conflicts.values().cloned().collect(),
         };
         self.controller
             .reachability
@@ -191,27 +257,27 @@ impl FailedStarts {
 impl Drop for FailedStarts {
     fn drop(&mut self) {
         self.failed.clear();
+        self.conflicts.clear();
         self.report();
     }
 }
 
+fn problem(container: &EngineContainer) -> String {
+    let name = container.name();
+    let error = printable(container.start_error().map_or("", String::as_str));
+    format!(
+        "container {name} could not start, retrying (`docker update --restart no {name}` ends that): {error}"
+    )
+}
+
 /// Returns whether the error of a start comes from Weft, from its absence, or from a copy that was removed.
 fn is_caused_by(driver: &str, error: &str) -> bool {
-    // As on a bridge. The container must not take the address when its successor on another host restarts.
-    if error.contains(" is in use by ") {
-        return false;
-    }
     let of_driver = [
         format!("plugin \"{driver}\""),
         format!("driver \"{driver}\""),
         format!("driver {driver}"),
     ];
-    let others = [
-        "NetworkDriver.",
-        "IpamDriver.",
-        "Plugin.Activate",
-        "cannot join network",
-    ];
+    let others = ["NetworkDriver.", "IpamDriver.", "Plugin.Activate"];
     let mut causes = of_driver.iter().map(String::as_str).chain(others);
     let last = error.rsplit(": ").next().unwrap_or(error);
     causes.any(|cause| error.contains(cause))
@@ -233,10 +299,6 @@ mod tests {
             (
                 "failed to set up container networking: network 0a1b not found",
                 true,
-            ),
-            (
-                "IpamDriver.RequestAddress: address 10.0.0.5 is in use by db@h2; choose another address",
-                false,
             ),
             (
                 "Bind for 0.0.0.0:80 failed: port is already allocated",

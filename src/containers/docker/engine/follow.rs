@@ -139,7 +139,7 @@ impl EngineFollower {
         };
         let endpoints = self.places.clone();
         let failed_starts = FailedStarts::new(&client, &process, &controller, &driver);
-        self.start_signals.is_released.send_replace(false);
+        self.start_signals.reset();
         tokio::select! {
             () = process.until_closing() => {}
             never = failed_starts.run(self.start_signals.clone()) => match never {},
@@ -321,6 +321,7 @@ impl EngineFollower {
     /// Returns what to reconcile after an event.
     async fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
         let nothing = ReconcileScope::Networks(BTreeSet::new());
+        self.start_signals.handle_event(&event);
         match (event.kind.as_str(), event.action.as_str()) {
             // At `create`, because the engine does not answer while the container starts.
             ("container", "create" | "start" | "update") => {
@@ -385,7 +386,9 @@ impl EngineFollower {
                 ReconcileScope::All
             }
             ("network", "prune") => {
-                self.removals.handle_prune();
+                if let Err(error) = Box::pin(self.handle_prune()).await {
+                    self.warn("", &error.to_string());
+                }
                 ReconcileScope::All
             }
             _ => nothing,

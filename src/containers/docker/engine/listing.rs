@@ -248,6 +248,8 @@ struct ContainerHostConfig {
     #[serde(deserialize_with = "null_as_default")]
     restart_policy: RestartPolicy,
     network_mode: String,
+    pid_mode: String,
+    ipc_mode: String,
     privileged: bool,
     #[serde(deserialize_with = "null_as_default")]
     cap_add: Vec<String>,
@@ -363,9 +365,13 @@ impl EngineContainer {
         Some(&attachment.desired_mac_address).filter(|mac| !mac.is_empty())
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        self.state.running
+    }
+
     /// Returns why its last start has failed. The engine forgets that at the next start, so a user has not stopped it since.
     pub(super) fn start_error(&self) -> Option<&String> {
-        Some(&self.state.error).filter(|error| !error.is_empty() && !self.state.running)
+        Some(&self.state.error).filter(|error| !error.is_empty())
     }
 
     /// Returns its aliases in a network, and its host name. The container's own name is not an alias: after a rename it would resolve
@@ -404,6 +410,13 @@ impl EngineContainer {
     /// Returns the id of the container that shares its network namespace with this one.
     pub(super) fn main_container(&self) -> Option<&str> {
         self.host_config.network_mode.strip_prefix("container:")
+    }
+
+    /// Returns whether it uses a namespace of the container with this id or name.
+    pub(super) fn shares_namespace_of(&self, other: &str) -> bool {
+        let config = &self.host_config;
+        let mut modes = [&config.network_mode, &config.pid_mode, &config.ipc_mode].into_iter();
+        modes.any(|mode| mode.strip_prefix("container:") == Some(other))
     }
 
     /// Returns whether it may create interfaces and firewall rules.
@@ -456,10 +469,14 @@ impl EngineContainer {
         &self.config.stop_signal
     }
 
-    /// Returns whether it requests a certain address in the network with this id.
+    /// Returns whether it may request a certain address in the network with this id.
     pub(super) fn has_fixed_address(&self, network: &str) -> bool {
         let mut attachments = self.network_settings.networks.values();
-        attachments.any(|it| it.network == network && it.fixed != FixedAddresses::default())
+        // Before the first start, the settings lack the id.
+        attachments.any(|attachment| {
+            [network, ""].contains(&attachment.network.as_str())
+                && attachment.fixed != FixedAddresses::default()
+        })
     }
 
     /// Returns whether the engine removes it when it ends.

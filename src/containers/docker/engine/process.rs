@@ -119,7 +119,7 @@ impl EngineProcess {
             }
             // A proxy closes idle connections at any time.
             if self.is_accepting() {
-                sleep(CHECK_EVERY).await;
+                sleep(5 * CHECK_EVERY).await;
             }
         }
     }
@@ -127,7 +127,7 @@ impl EngineProcess {
     async fn until_idle_connection_ends(&self) -> io::Result<()> {
         let mut stream = UnixStream::connect(&self.socket).await?;
         stream
-            .write_all(b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n")
+            .write_all(b"GET /version HTTP/1.1\r\nHost: docker\r\n\r\n")
             .await?;
         while stream.read(&mut [0; 512]).await? > 0 {}
         Ok(())

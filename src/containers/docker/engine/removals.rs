@@ -42,11 +42,6 @@ impl NetworkRemovals {
         self.0.extend(copied.map(|network| (*network, None)));
     }
 
-    /// Called after `docker network prune`, which replaces no network.
-    pub(super) fn handle_prune(&mut self) {
-        self.0.clear();
-    }
-
     /// Returns whether Compose may be about to create a missing copy.
     pub(super) fn may_be_replaced(&self, network: NetworkId) -> bool {
         self.0.contains_key(&network)
@@ -54,6 +49,20 @@ impl NetworkRemovals {
 }
 
 impl EngineFollower {
+    /// Lets the pruned copies return at once, if their Compose can replace them. An older one must create them to pass on its file.
+    pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
+        self.read_lists().await?;
+        let mut pruned = std::mem::take(&mut self.removals.0);
+        pruned.retain(|_, missing_since| missing_since.is_some());
+        let engine = &self.controller.engine;
+        let forgotten = engine.change_notes(|notes| {
+            notes
+                .of_projects
+                .retain(|network, _| !pruned.contains_key(network));
+        });
+        Ok(forgotten.await?)
+    }
+
     /// Notes that the project of a container runs on this host.
     pub(super) async fn record_project_of(&self, id: &str) -> Result<(), ControllerError> {
         if let Some(container) = self.containers.get(id)

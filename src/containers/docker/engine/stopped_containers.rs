@@ -46,8 +46,6 @@ pub(super) struct ContainerSummary {
     /// Only in a list.
     #[serde(deserialize_with = "null_as_default")]
     labels: SummaryLabels,
-    #[serde(deserialize_with = "null_as_default")]
-    host_config: SummaryHostConfig,
 }
 
 /// The other labels may be large.
@@ -55,12 +53,6 @@ pub(super) struct ContainerSummary {
 struct SummaryLabels {
     #[serde(rename = "com.docker.compose.project")]
     project: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct SummaryHostConfig {
-    network_mode: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -94,16 +86,6 @@ impl ContainerSummary {
     pub(super) fn network_ids(&self) -> impl Iterator<Item = &str> {
         let all = self.network_settings.networks.values();
         all.filter_map(|settings| settings.get("NetworkID")?.as_str())
-    }
-
-    /// Returns whether it uses the network namespace of another container.
-    pub(super) fn is_sidecar(&self) -> bool {
-        self.host_config.network_mode.starts_with("container:")
-    }
-
-    pub(super) fn is_sidecar_of(&self, main: &Self) -> bool {
-        let given = self.host_config.network_mode.strip_prefix("container:");
-        given.is_some_and(|given| main.id == given || main.names.contains(&format!("/{given}")))
     }
 
     /// Returns its settings for a network, if they have an id that the engine no longer lists.

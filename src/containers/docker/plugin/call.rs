@@ -23,6 +23,11 @@ pub(super) enum PluginCallError {
     /// The body is not a valid request.
     #[error("the request is malformed: {0}")]
     Malformed(#[from] serde_json::Error),
+    /// The engine repeats an interrupted call without its body.
+    #[error(
+        "the request is malformed: {0}; it is empty, as after a restart of Weft during the call"
+    )]
+    Empty(serde_json::Error),
     /// Invalid address.
     #[error("invalid address {text:?}: {source}")]
     Address {
@@ -159,6 +164,7 @@ impl PluginCallError {
     fn status(&self) -> StatusCode {
         match self {
             Self::Malformed(_)
+            | Self::Empty(_)
             | Self::Address { .. }
             | Self::Mac { .. }
             | Self::Id { .. }
@@ -228,8 +234,10 @@ impl IntoResponse for PluginCallError {
 /// Decodes a request. An empty body is a request without fields.
 pub(super) fn read<T: DeserializeOwned>(body: &Bytes) -> Result<T, PluginCallError> {
     let is_blank = body.iter().all(u8::is_ascii_whitespace);
-    let text: &[u8] = if is_blank { b"{}" } else { body };
-    Ok(serde_json::from_slice(text)?)
+    if is_blank {
+        return serde_json::from_slice(b"{}").map_err(PluginCallError::Empty);
+    }
+    Ok(serde_json::from_slice(body)?)
 }
 
 /// Parses an address with or without prefix length. Returns `None` for an empty text.

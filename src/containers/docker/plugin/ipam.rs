@@ -138,6 +138,9 @@ async fn request_pool(
 ) -> Result<PluginResponse<PoolResponse>, PluginCallError> {
     let request: RequestPool = read(&body)?;
     let family = if request.v6 { Family::V6 } else { Family::V4 };
+    let _request = state
+        .creations
+        .begin_request(new_network::parse_subnet(&request.pool).ok());
     let mut named = network_by_options(&state.controller, &request.options).await?;
     if named.is_none() && new_network::confirm_unless_copy(&state, &request.pool).await? {
         // The leader may have sent the network meanwhile.
@@ -204,6 +207,7 @@ async fn request_address(
         container,
     } = read_address_request(&body)?;
     state.unused_pools.handle_use(pool);
+    state.creations.mark_used(pool.prefix);
     let answer = |address| {
         let length = pool.prefix.0.prefix_len();
         // Fails for an address of another family than the pool.

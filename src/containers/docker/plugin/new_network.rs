@@ -4,7 +4,7 @@
 //!
 //! [`Creations`]: crate::docker::creations::Creations
 
-use std::{net::IpAddr, time::Duration};
+use std::{cmp::Reverse, net::IpAddr, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 use weft_controller::{ControllerError, CreateNetwork};
@@ -18,7 +18,9 @@ use super::{
     call::PluginCallError,
     pool::{network_by_pool, network_by_subnet},
 };
-use crate::docker::definition::{DEFINITION_OPTION, TextOptions, added_options, network_options};
+use crate::docker::definition::{
+    DEFINITION_OPTION, NetworkDefinition, TextOptions, added_options, network_options,
+};
 
 /// How long a creation waits for a leader. It is longer than an election.
 const LEADER_WITHIN: Duration = Duration::from_secs(7);
@@ -33,7 +35,7 @@ pub(super) fn parse_subnet(text: &str) -> Result<Prefix, PluginCallError> {
     parsed.map_err(|_invalid| PluginCallError::BadPool(text.to_owned()))
 }
 
-/// Waits until this node has all networks of the cluster, and returns `true`. Returns `false` at once for the subnet of a missing
+/// Waits until this node has all networks of the cluster, and returns `true`. Returns `false` for a missing
 /// copy, which needs no leader.
 pub(super) async fn confirm_unless_copy(
     state: &HandlerState,
@@ -45,6 +47,10 @@ pub(super) async fn confirm_unless_copy(
     {
         return Ok(false);
     }
+    let may_be_copy = requested.is_empty() && !networks_in_creation(state).await?.is_empty();
+    if may_be_copy && state.creations.has_name_locks() {
+        return Ok(false);
+    }
     let context = &state.controller.context;
     let confirmed = async {
         while !context.confirm(LEADER_WITHIN).await?.is_confirmed() {
@@ -52,8 +58,33 @@ pub(super) async fn confirm_unless_copy(
         }
         Ok(true)
     };
-    let confirmed = timeout(LEADER_WITHIN, confirmed).await;
-    Ok(confirmed.unwrap_or(Err(ControllerError::NoLeader))?)
+    match timeout(LEADER_WITHIN, confirmed).await {
+        Ok(confirmed) => confirmed,
+        Err(_late) if may_be_copy => Ok(false),
+        Err(_late) => Err(ControllerError::NoLeader.into()),
+    }
+}
+
+/// Returns the networks of the cluster that a request without a name may be meant for, the most likely first.
+pub(super) async fn networks_in_creation(
+    state: &HandlerState,
+) -> Result<Vec<NetworkRecord>, PluginCallError> {
+    let creations = &state.creations;
+    let mut networks = state.controller.context.network_list().await?;
+    networks.retain(|network| {
+        creations.is_missing(network.id) && NetworkDefinition::of(network).is_some()
+    });
+    networks.sort_by_cached_key(|network| Reverse((creations.removed_at(network.id), network.id)));
+    let names: Vec<Name> = networks
+        .iter()
+        .map(|network| network.name.clone())
+        .collect();
+    if creations.has_name_locks()
+        && let Some(locked) = state.starting.find_networks(&names).await
+    {
+        networks.retain(|network| locked.contains(&network.name));
+    }
+    Ok(networks)
 }
 
 /// Returns the gateway or an auxiliary address of a network that the engine is creating. They are not reserved one by one: the

@@ -5,7 +5,7 @@
 //!
 //! **Invariant:** two networks of the engine have the same id of a pool only if that id names their Weft network.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::sync::Arc;
 
 use tokio::{
     sync::Mutex,
@@ -20,13 +20,10 @@ use weft_core::{
 use super::{
     HandlerState,
     call::PluginCallError,
-    new_network::{ADOPTED_WITHIN, CHECK_EVERY, parse_subnet},
+    new_network::{ADOPTED_WITHIN, CHECK_EVERY, networks_in_creation, parse_subnet},
     pool::{PoolId, network_by_subnet, other_pools},
 };
-use crate::docker::{
-    definition::{NetworkDefinition, project_of},
-    engine::FollowerRequest,
-};
+use crate::docker::{definition::project_of, engine::FollowerRequest};
 
 /// Maximum number of offered subnets. The engine requests another one for each that overlaps a route; at the limit the creation fails.
 const OFFERS_MAX: usize = 256;
@@ -55,9 +52,14 @@ pub(super) async fn offer_pool(
     let asked = (!requested.is_empty())
         .then(|| parse_subnet(requested))
         .transpose()?;
-    // The holder of the lock may wait for this copy.
-    if let Some(prefix) = asked.filter(|asked| state.creations.is_copying(*asked)) {
-        return offer_chosen(state, prefix).await;
+    if let Some(asked) = asked {
+        // The holder of the lock may wait for this copy.
+        if state.creations.copying().contains(&asked) {
+            return offer_chosen(state, asked).await;
+        }
+        if network_by_subnet(&state.controller, asked).await?.is_some() {
+            wait_while(|| state.creations.is_undecided(asked)).await;
+        }
     }
     let _lock = match family {
         Family::V4 => state.offer_locks.v4.lock().await,
@@ -65,13 +67,17 @@ pub(super) async fn offer_pool(
     };
     let meant = match name {
         Some(_) => Vec::new(),
-        None => networks_in_creation(state, family).await?,
+        // The engine requests IPv4 first.
+        None if family == Family::V4 => settle_earlier_guess(state).await?,
+        None => networks_in_creation(state).await?,
     };
     if let Some(asked) = asked {
         check_chosen(state, asked, name.is_some()).await?;
         return offer_chosen(state, asked).await;
     }
     let mut taken = state.creations.offered();
+    taken.extend(state.creations.requested());
+    taken.extend(state.creations.copying());
     taken.extend(other_pools(&state.controller).await?.into_keys());
     let guess = subnets_of(&meant)
         .find(|prefix| Family::of(prefix.0.addr()) == family && !taken.contains(prefix));
@@ -86,40 +92,29 @@ pub(super) async fn offer_pool(
     })
 }
 
-/// Returns the networks of the cluster that a request may be meant for, the most likely first.
-async fn networks_in_creation(
-    state: &HandlerState,
-    family: Family,
-) -> Result<Vec<NetworkRecord>, PluginCallError> {
-    let creations = &state.creations;
-    // The engine requests IPv4 first.
-    let is_first_request = family == Family::V4;
-    let mut networks = state.controller.context.network_list().await?;
-    networks.retain(|network| NetworkDefinition::of(network).is_some());
-    let deadline = Instant::now() + ADOPTED_WITHIN;
-    while is_first_request
-        && Instant::now() < deadline
-        && subnets_of(&networks).any(|prefix| creations.is_undecided(prefix))
-    {
-        sleep(CHECK_EVERY).await;
-    }
-    networks.retain(|network| creations.is_missing(network.id));
-    networks.sort_by_cached_key(|network| Reverse((creations.removed_at(network.id), network.id)));
-    let names: Vec<Name> = networks
-        .iter()
-        .map(|network| network.name.clone())
-        .collect();
-    if creations.has_name_locks()
-        && let Some(locked) = state.starting.find_networks(&names).await
-    {
-        networks.retain(|network| locked.contains(&network.name));
-    }
-    if is_first_request && !networks.is_empty() && !other_pools(&state.controller).await?.is_empty()
-    {
+/// Waits until the last guess is confirmed or corrected. Returns [`networks_in_creation`].
+async fn settle_earlier_guess(state: &HandlerState) -> Result<Vec<NetworkRecord>, PluginCallError> {
+    let all = state.controller.context.network_list().await?;
+    // The loop cannot decide while it creates a copy, and the engine delays that until it has created a network of the same name.
+    let can_decide = || state.creations.copying().is_empty();
+    wait_while(|| {
+        can_decide() && subnets_of(&all).any(|prefix| state.creations.is_undecided(prefix))
+    })
+    .await;
+    let networks = networks_in_creation(state).await?;
+    if can_decide() && !networks.is_empty() && !other_pools(&state.controller).await?.is_empty() {
         let request = FollowerRequest::Pools(networks.iter().filter_map(project_of).collect());
         state.changes.requests().send(request, ADOPTED_WITHIN).await;
     }
     Ok(networks)
+}
+
+/// Waits at most for the time of an adoption.
+async fn wait_while(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + ADOPTED_WITHIN;
+    while condition() && Instant::now() < deadline {
+        sleep(CHECK_EVERY).await;
+    }
 }
 
 fn subnets_of(networks: &[NetworkRecord]) -> impl Iterator<Item = Prefix> {
@@ -151,7 +146,7 @@ async fn check_chosen(
             })
         })
     };
-    if state.creations.offered().iter().any(overlaps) {
+    if state.creations.taken().iter().any(overlaps) {
         return Err(PluginCallError::PoolInUse(asked));
     }
     let controller = &state.controller;

@@ -1,4 +1,4 @@
-//! Tests of the Docker plugin: replays recorded requests of an engine 20.10, and synchronises with a mock engine.
+//! Tests of the Docker plugin: replays recorded requests of the engines 20.10 and 29.7, and synchronises with a mock engine.
 
 mod engine;
 
@@ -47,6 +47,48 @@ async fn engine_gets_each_subnet_that_it_names() {
     ];
 
     replay(include_str!("subnets.jsonl"), &subnets).await;
+}
+
+/// Three containers stop, and start in another order. No inspection of the mock shows which one is starting.
+#[tokio::test(flavor = "multi_thread")]
+async fn container_that_docker_29_names_in_its_request_keeps_its_address() {
+    let served = Served::start(&[("10.229.0.0/24", "10.229.0.1")]).await;
+    let engine = Engine::start(&served.directory.path().join("engine.sock"));
+    eventually(async || engine.networks("weft") == ["app"]).await;
+    let network = engine.id_of("app");
+    let mut container = String::new();
+
+    for line in include_str!("docker29.jsonl").lines() {
+        let mut captured: Value = serde_json::from_str(line).unwrap();
+        let mut request = captured["request"].take();
+        request["NetworkID"] = json!(network);
+        let method = captured["method"].as_str().unwrap();
+        let endpoint = request["EndpointID"].as_str().unwrap_or_default();
+        if let Some(named) = request["Options"]["com.docker.network.endpoint.name"].as_str() {
+            container = named.to_owned();
+        }
+
+        let answer = served.call(method, &request).await;
+
+        if method == "NetworkDriver.Join" {
+            assert!(answer.unwrap_err().to_string().contains("no data plane"));
+            engine.run(&network, endpoint, (&container, "www"));
+            engine.emit("network", "create", &network, &json!({}));
+            eventually(async || {
+                let endpoints = served.node.client.endpoints(Some("app")).await.unwrap();
+                endpoints
+                    .iter()
+                    .any(|endpoint| endpoint.name == name(&container))
+            })
+            .await;
+            continue;
+        }
+        assert_eq!(answer.unwrap(), captured["answer"], "{method} {request}");
+        if method == "NetworkDriver.DeleteEndpoint" {
+            engine.stop(endpoint);
+        }
+    }
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 /// Replays recorded requests, and compares the structure of the responses. No endpoint may be left at the end.
