@@ -97,6 +97,32 @@ impl SearchRules<'_> {
         }
     }
 
+    /// Resolves the alias of a link whose target is missing as an ordinary name.
+    pub(super) fn resolve_without_links(
+        self,
+        names: &NameTable,
+        name: &str,
+        client: &DnsClient,
+    ) -> Option<Vec<IpAddr>> {
+        let Self::Docker(described) = self else {
+            return None;
+        };
+        let mut search = OrderedSearch {
+            names,
+            client,
+            networks: described.into(),
+        };
+        if described.iter().all(|network| network.links.is_empty())
+            || search.find(name, EndpointKinds::Containers).is_some()
+        {
+            return None;
+        }
+        for network in search.networks.to_mut() {
+            network.links.clear();
+        }
+        SearchRules::Docker(&search.networks).resolve(names, name, client)
+    }
+
     /// Returns whether no other server can know a name.
     pub(super) fn is_final(self, name: &str) -> bool {
         matches!(

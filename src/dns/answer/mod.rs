@@ -450,7 +450,11 @@ fn forward(
     })?;
     let kind = question.query_type();
     let is_single_label = question.name().iter().len() == 1;
-    let found = rules.resolve(names, &name, &context.client);
+    let found = rules.resolve(names, &name, &context.client).or_else(|| {
+        // The engine would not take it for a link, and would answer with the containers of this host only.
+        let has_upper_case = question.name().iter().flatten().any(u8::is_ascii_uppercase);
+        has_upper_case.then(|| rules.resolve_without_links(names, &name, &context.client))?
+    });
     if rules.is_final(&name) && (found.is_none() || !kind.is_ip_addr()) {
         return Err(Resolution::Reserved(ResponseCode::NXDomain));
     }

@@ -25,7 +25,7 @@ use super::WEFT;
 /// The seeds of the gate. Together they show every documented difference.
 const GATE_SEEDS: [u64; 3] = [0, 1, 10];
 /// The seeds of the gate for projects with a life: one for each kind of boot.
-const LIFE_SEEDS: [u64; 2] = [0, 1];
+const LIFE_SEEDS: [u64; 2] = [0, 701];
 /// Maximum number of differences in an error.
 const SHOWN_MAX: usize = 30;
 
