@@ -22,6 +22,7 @@ async fn no_race_decides_about_a_network() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 2).await?;
     engines.start_weft().await?;
 
+    step(automatic_subnet_yields_to_a_fixed_one(&engines.hosts()[0])).await?;
     step(parallel_requests_of_all_engines_are_usable_at_once(
         &engines,
     ))
@@ -89,6 +90,21 @@ async fn pruned_network_returns_with_compose_5() -> anyhow::Result<()> {
     docker(host, "network prune --force").await?;
 
     until_driver(host, "shop_default", "weft").await?;
+    let file = project(&["default"]).to_string();
+    for command in ["up --detach", "stop"] {
+        host.compose("shop", &file, command).await?;
+    }
+    docker(host, "network rm shop_default").await?;
+    until("the container has lost the old id", async || {
+        let id = docker(
+            host,
+            "inspect --format {{.NetworkSettings.Networks.shop_default.NetworkID}} shop_app_1",
+        )
+        .await?;
+        Ok(Observation::when(id.trim().is_empty(), || id))
+    })
+    .await?;
+    host.compose("shop", &file, "up --detach").await?;
     engines.end()
 }
 
@@ -168,6 +184,21 @@ async fn backend_reaches_itself_by_the_name_of_its_service() -> anyhow::Result<(
     let of_client = run_in(host, "app", "nslookup -type=a studio").await?;
     ensure!(of_client.contains(&service), "{of_client}");
     engines.end()
+}
+
+/// The requests of one Compose file, in the order that takes the fixed subnet first.
+async fn automatic_subnet_yields_to_a_fixed_one(host: &EngineHost) -> anyhow::Result<()> {
+    let create =
+        "network create --driver weft --ipam-driver weft --label com.docker.compose.project=mixed";
+
+    docker(host, &format!("{create} automatic")).await?;
+    docker(host, &format!("{create} --subnet 10.0.0.0/23 fixed")).await?;
+
+    for name in ["automatic", "fixed"] {
+        run_in(host, name, "true").await?;
+        check_subnet(host, name).await?;
+    }
+    Ok(())
 }
 
 /// Both engines are offered the same subnets.

@@ -43,6 +43,8 @@ struct CreationState {
     next_bridges: Vec<Prefix>,
     /// The unanswered requests for pools, each with the subnet that its user has chosen.
     requests: Vec<Weak<Option<Prefix>>>,
+    /// The subnets that Weft has chosen for new networks, and when.
+    recent: BTreeMap<Prefix, Instant>,
     /// When the missing copies were removed.
     removed: BTreeMap<NetworkId, Instant>,
     /// The subnets of the copy that this node is creating.
@@ -109,6 +111,7 @@ impl Creations {
         };
         state.offers.insert(subnet, offer);
         state.named.remove(&subnet);
+        state.recent.remove(&subnet);
         for rejection in state.rejections.values_mut() {
             rejection.subnets.retain(|other| *other != subnet);
         }
@@ -261,6 +264,20 @@ impl Creations {
         let mut state = self.lock();
         state.rejections.remove(id);
         state.offers.retain(|subnet, _| !subnets.contains(subnet));
+    }
+
+    /// Notes the subnets of a network that the cluster did not have.
+    pub(super) fn mark_new(&self, subnets: &[Prefix]) {
+        for subnet in subnets.iter().filter(|subnet| self.is_automatic(**subnet)) {
+            self.lock().recent.insert(*subnet, Instant::now());
+        }
+    }
+
+    /// Returns the subnets that Weft has chosen for new networks in the last minute.
+    pub(super) fn recent(&self) -> Vec<Prefix> {
+        let recent = &mut self.lock().recent;
+        recent.retain(|_, since| since.elapsed() < KEPT);
+        recent.keys().copied().collect()
     }
 
     /// Returns why containers cannot use a network of the engine. A reason that may pass counts only if the container `is_late`.

@@ -171,6 +171,6 @@ impl EngineFollower {
     }
 }
 
-fn overlap(one: Prefix, other: Prefix) -> bool {
+pub(in crate::docker) fn overlap(one: Prefix, other: Prefix) -> bool {
     one.0.contains(&other.0) || other.0.contains(&one.0)
 }

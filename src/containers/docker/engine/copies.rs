@@ -107,24 +107,7 @@ impl EngineFollower {
         definition: NetworkDefinition,
         internal: bool,
     ) -> Result<(), ReconcileError> {
-        let pools = record.subnets.iter().map(|subnet| CreatePool {
-            subnet: subnet.prefix,
-            gateway: subnet.gateway,
-        });
-        let request = EngineNetworkRequest {
-            name,
-            check_duplicate: true,
-            enable_ipv6: record.families().any(|family| family == Family::V6),
-            internal,
-            driver: &self.driver,
-            ipam: EngineIpamRequest {
-                driver: &self.driver,
-                config: pools.collect(),
-                options: definition.ipam_options,
-            },
-            options: definition.options,
-            labels: definition.labels,
-        };
+        let request = self.copy_request(record, name, definition, internal);
         let subnets: Vec<Prefix> = record.subnets.iter().map(|subnet| subnet.prefix).collect();
         self.creations.set_copying(subnets.clone());
         let created = self
@@ -141,6 +124,33 @@ impl EngineFollower {
         }
         tracing::info!(network = name, "network created in the Docker engine");
         Ok(())
+    }
+
+    pub(super) fn copy_request<'a>(
+        &'a self,
+        record: &NetworkRecord,
+        name: &'a str,
+        definition: NetworkDefinition,
+        internal: bool,
+    ) -> EngineNetworkRequest<'a> {
+        let pools = record.subnets.iter().map(|subnet| CreatePool {
+            subnet: subnet.prefix,
+            gateway: subnet.gateway,
+        });
+        EngineNetworkRequest {
+            name,
+            check_duplicate: true,
+            enable_ipv6: record.families().any(|family| family == Family::V6),
+            internal,
+            driver: &self.driver,
+            ipam: EngineIpamRequest {
+                driver: &self.driver,
+                config: pools.collect(),
+                options: definition.ipam_options,
+            },
+            options: definition.options,
+            labels: definition.labels,
+        }
     }
 
     /// Removes a network from the engine if its network of Weft was removed. Returns whether this is complete.

@@ -35,6 +35,8 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 const START_MAX: Duration = Duration::from_secs(180);
 /// A part of Weft's errors about a fixed address. The engine passes on only their text.
 const ADDRESS_IN_USE: &str = " is in use by ";
+/// A part of the engine's errors about the namespace of a container that does not run.
+const NO_NAMESPACE: &str = " join ";
 
 /// The failed containers of one engine. Its size is proportional to the number of stopped containers.
 pub(super) struct FailedStarts {
@@ -193,12 +195,15 @@ impl FailedStarts {
         let mut others = Vec::new();
         for listed in stopped {
             let needs_weft = needs_weft(&listed);
-            if (needs_weft || !found.is_empty())
+            let is_waiting = self.failed.contains_key(&listed.id);
+            if (needs_weft || is_waiting || !found.is_empty())
                 && let Some(container) = self.inspect_failed(&listed.id, signals).await?
             {
-                let error = container.start_error();
-                let is_ours =
-                    needs_weft && error.is_some_and(|error| is_caused_by(&self.driver, error));
+                // The container with its namespace may have been restarting at the last attempt.
+                let is_ours = container.start_error().is_some_and(|error| {
+                    (needs_weft && is_caused_by(&self.driver, error))
+                        || (is_waiting && error.contains(NO_NAMESPACE))
+                });
                 let list = if is_ours { &mut found } else { &mut others };
                 list.push((listed.id, container));
             }

@@ -188,6 +188,11 @@ impl EngineFollower {
             FollowerRequest::Uplink { network, sandbox } => {
                 self.handle_uplink_request(network, sandbox).await;
             }
+            FollowerRequest::Move(subnets) => {
+                if let Err(error) = self.move_out_of(subnets).await {
+                    tracing::debug!(%error, "cannot move a new network: the request for its subnet is refused");
+                }
+            }
             FollowerRequest::Pools(projects) => {
                 if let Err(error) = self.correct_pools_of(projects).await {
                     tracing::debug!(%error, "cannot correct the pool of a network yet");

@@ -58,7 +58,8 @@ use self::{
     names::ContainerCache, new_endpoints::NewEndpoints, process::EngineProcess,
 };
 pub(super) use self::{
-    container_files::ContainerFiles, requests::FollowerRequest, starting::StartingContainer,
+    bridge_pools::overlap, container_files::ContainerFiles, requests::FollowerRequest,
+    starting::StartingContainer,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use weft_controller::{Controller, ControllerError, EngineView};

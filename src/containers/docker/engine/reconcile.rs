@@ -66,6 +66,7 @@ impl EngineFollower {
             all &= is_complete;
             lists = self.read_lists().await?;
         }
+        self.forget_removed_ids(&lists, &mut problems).await;
         all &= self.reserve_subnets(&lists, &mut problems).await;
         all &= self.create_missing(&lists).await?;
         self.unapplied_options = lists.unapplied_options();

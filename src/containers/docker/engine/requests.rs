@@ -6,6 +6,7 @@ use tokio::{
     sync::{Mutex, mpsc, oneshot},
     time::timeout,
 };
+use weft_core::model::Prefix;
 
 /// Maximum number of waiting requests. Further ones are dropped; a later reconciliation does their work.
 const REQUESTS_MAX: usize = 64;
@@ -20,6 +21,8 @@ pub(in crate::docker) enum FollowerRequest {
     },
     /// Correct the [pools](super::other_pools) of these Compose projects.
     Pools(BTreeSet<String>),
+    /// Move the new networks of Compose out of these automatic subnets.
+    Move(Vec<Prefix>),
 }
 
 /// The plugin waits until this value is dropped.

@@ -126,6 +126,27 @@ impl EngineContainers for ContainerLister {
 }
 
 impl EngineFollower {
+    /// Lets stopped containers refer to a missing copy by its name. Compose may create it, and then starts them at once.
+    pub(super) async fn forget_removed_ids(
+        &mut self,
+        lists: &NetworkLists,
+        problems: &mut Vec<String>,
+    ) {
+        for record in lists.records() {
+            let name = record.name.to_string();
+            if self.removals.may_be_replaced(record.id)
+                && lists.listed.iter().all(|listed| listed.name != name)
+            {
+                let missing = EngineNetwork {
+                    id: name.clone(),
+                    name,
+                    ..EngineNetwork::default()
+                };
+                self.reconnect_stopped(&missing, lists, problems).await;
+            }
+        }
+    }
+
     /// Connects the stopped containers of an earlier network of this name, once. Adds a problem for each container that fails.
     pub(super) async fn reconnect_stopped(
         &mut self,

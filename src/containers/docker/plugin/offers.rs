@@ -23,7 +23,10 @@ use super::{
     new_network::{ADOPTED_WITHIN, CHECK_EVERY, networks_in_creation, parse_subnet},
     pool::{PoolId, network_by_subnet, other_pools},
 };
-use crate::docker::{definition::project_of, engine::FollowerRequest};
+use crate::docker::{
+    definition::project_of,
+    engine::{FollowerRequest, overlap},
+};
 
 /// Maximum number of offered subnets. The engine requests another one for each that overlaps a route; at the limit the creation fails.
 const OFFERS_MAX: usize = 256;
@@ -34,6 +37,15 @@ const OFFERS_MAX: usize = 256;
 pub(super) struct OfferLocks {
     v4: Arc<Mutex<()>>,
     v6: Arc<Mutex<()>>,
+}
+
+impl OfferLocks {
+    fn of(&self, family: Family) -> &Mutex<()> {
+        match family {
+            Family::V4 => &self.v4,
+            Family::V6 => &self.v6,
+        }
+    }
 }
 
 /// Offers the requested subnet, or any if `requested` is empty. `name` is the name in the IPAM options.
@@ -57,14 +69,9 @@ pub(super) async fn offer_pool(
         if state.creations.copying().contains(&asked) {
             return offer_chosen(state, asked).await;
         }
-        if network_by_subnet(&state.controller, asked).await?.is_some() {
-            wait_while(|| state.creations.is_undecided(asked)).await;
-        }
+        make_room(state, asked).await;
     }
-    let _lock = match family {
-        Family::V4 => state.offer_locks.v4.lock().await,
-        Family::V6 => state.offer_locks.v6.lock().await,
-    };
+    let _lock = state.offer_locks.of(family).lock().await;
     let meant = match name {
         Some(_) => Vec::new(),
         // The engine requests IPv4 first.
@@ -90,6 +97,31 @@ pub(super) async fn offer_pool(
         network: None,
         prefix,
     })
+}
+
+/// A subnet that a user has chosen has priority over one that Weft has just chosen, so the order of their requests does not matter.
+async fn make_room(state: &HandlerState, asked: Prefix) {
+    let creations = &state.creations;
+    // An earlier request may be choosing its subnet. Later ones avoid this one.
+    drop(
+        state
+            .offer_locks
+            .of(Family::of(asked.0.addr()))
+            .lock()
+            .await,
+    );
+    let is_undecided =
+        |offered: &Prefix| overlap(*offered, asked) && creations.is_undecided(*offered);
+    wait_while(|| creations.offered().iter().any(is_undecided)).await;
+    let mut recent = creations.recent();
+    recent.retain(|recent| overlap(*recent, asked));
+    if !recent.is_empty() {
+        state
+            .changes
+            .requests()
+            .send(FollowerRequest::Move(recent), ADOPTED_WITHIN)
+            .await;
+    }
 }
 
 /// Waits until the last guess is confirmed or corrected. Returns [`networks_in_creation`].
@@ -130,7 +162,7 @@ async fn check_chosen(
 ) -> Result<(), PluginCallError> {
     checked(asked).map_err(|error| PluginCallError::Rejected(error.to_string()))?;
     check_range(asked).map_err(ControllerError::from)?;
-    let overlaps = |has: &Prefix| has.0.contains(&asked.0) || asked.0.contains(&has.0);
+    let overlaps = |has: &Prefix| overlap(*has, asked);
     let conflict = |networks: Vec<NetworkRecord>| {
         networks.into_iter().find_map(|network| {
             let may_be_meant = !has_name && state.creations.is_missing(network.id);
