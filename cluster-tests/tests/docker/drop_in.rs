@@ -427,6 +427,10 @@ networks: {{default: {{driver: weft, ipam: {{driver: weft, config: [{{subnet: 10
     let routes = docker(one, "exec new_web_1 ip route").await?;
     ensure!(routes.contains("10.9.0.0/24"), "{routes}");
     one.compose("new", &file, "down").await?;
+    // This host has no copy of the network with that subnet now.
+    for command in ["up --detach", "down"] {
+        one.compose("renamed", &file, command).await?;
+    }
     two.weft(&["network", "create", "manual", "--subnet", "10.9.0.0/16"])
         .await?
         .done()?;

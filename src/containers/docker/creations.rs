@@ -173,6 +173,13 @@ impl Creations {
             .is_some_and(|offer| offer.is_created)
     }
 
+    /// Returns whether a user has chosen a subnet. `false` after a restart of the daemon.
+    pub(super) fn is_chosen(&self, subnet: Prefix) -> bool {
+        let state = self.lock();
+        let offer = state.offers.get(&subnet);
+        offer.is_some_and(|offer| !offer.is_automatic)
+    }
+
     /// Returns whether Weft has chosen a subnet. `false` after a restart of the daemon.
     pub(super) fn is_automatic(&self, subnet: Prefix) -> bool {
         let state = self.lock();

@@ -250,6 +250,21 @@ impl EngineFollower {
             return Err(ControllerError::NoLeader);
         }
         let name = request.name.clone();
+        // The plugin has accepted the subnet of a missing copy, but the network has another name.
+        let prefixes = request.subnets.iter().filter_map(|subnet| subnet.prefix);
+        let chosen: Vec<Prefix> = prefixes
+            .filter(|prefix| self.creations.is_chosen(*prefix))
+            .collect();
+        for other in context.network_list().await? {
+            if other.name != name
+                && other
+                    .subnets
+                    .iter()
+                    .any(|subnet| chosen.contains(&subnet.prefix))
+            {
+                self.controller.networks.remove_if_unused(&other).await?;
+            }
+        }
         let mut created = self.controller.networks.create(request.clone()).await;
         if let Err(ControllerError::Refused(AllocatorError::Overlap { requested, .. })) = created
             && self.creations.is_automatic(requested)
