@@ -1,6 +1,6 @@
 //! The start and the stop of an engine, and containers that fail because of Weft.
 
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use anyhow::ensure;
 use cluster_tests::cluster::{EngineHost, Engines, Observation, until};
@@ -63,16 +63,7 @@ async fn container_has_names_and_permissions_while_another_one_delays_the_engine
 -> anyhow::Result<()> {
     let mut engines = start_hosts(2, "--option weft.policy=enforce").await?;
     let host = engines.host(0);
-    let runtime = host.directory().join("slow");
-    let hold = host.directory().join("hold");
-    let script = format!(
-        "#!/bin/sh\ncase \"$*\" in *' create '*) while [ -e {} ]; do sleep 0.2; done ;; esac\nexec runc \"$@\"\n",
-        hold.display()
-    );
-    fs::write(&runtime, script)?;
-    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755))?;
-    host.restart_engine_with(&json!({"runtimes": {"slow": {"path": runtime}}}))
-        .await?;
+    let hold = add_slow_runtime(host).await?;
     start(host, "slow", "--runtime slow --restart always").await?;
     start(
         host,
@@ -110,6 +101,16 @@ async fn container_starts_when_a_leaked_reservation_of_its_address_has_ended() -
         "--network app --ip 10.9.0.50 --restart always",
     )
     .await?;
+    // Its failure is not caused by Weft.
+    start(host, "bridged", "--network app --restart always").await?;
+    for line in [
+        "network create gone",
+        "network connect gone bridged",
+        "stop bridged",
+        "network rm gone",
+    ] {
+        docker(host, line).await?;
+    }
     host.stop_engine()?;
     // As if the engine's release had been lost.
     let request = json!({"PoolID": "weft/any/10.9.0.0/24", "Address": "10.9.0.50"});
@@ -125,27 +126,31 @@ async fn container_starts_when_a_leaked_reservation_of_its_address_has_ended() -
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn fixed_address_goes_to_no_other_container_after_a_power_cut() -> anyhow::Result<()> {
+async fn fixed_address_goes_to_no_container_that_starts_at_the_same_time() -> anyhow::Result<()> {
     let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
-    let host = engines.host(0);
-    for number in 1..=3 {
-        let options = "--network app --restart always";
-        start(
-            host,
-            &format!("db{number}"),
-            &format!("{options} --ip 10.9.0.5{number}"),
-        )
+    let hold = add_slow_runtime(engines.host(0)).await?;
+    let host = &engines.hosts()[0];
+    start(host, "first", "--network app").await?;
+    start(host, "db", "--network app --runtime slow --ip 10.9.0.9").await?;
+    until_joined(host, &["db", "first"]).await?;
+    docker(host, "stop db").await?;
+    fs::write(&hold, "")?;
+
+    let overtake = async {
+        until("the start of db waits", async || {
+            Ok(Observation::when(
+                fs::metadata(&hold)?.len() > 0,
+                String::new,
+            ))
+        })
         .await?;
-        start(host, &format!("app{number}"), options).await?;
-    }
+        let started = start(host, "app", "--network app").await;
+        fs::remove_file(&hold)?;
+        started
+    };
+    tokio::try_join!(docker(host, "start db"), overtake)?;
 
-    engines.reboot(0).await?;
-    let host = engines.host(0);
-    host.start_weft(&[])?;
-    host.until_up().await?;
-    host.start_engine()?;
-
-    until_running(host, &["app1", "app2", "app3", "db1", "db2", "db3"]).await?;
+    until_running(host, &["app", "db", "first"]).await?;
     engines.end()
 }
 
@@ -163,6 +168,21 @@ async fn engine_does_not_wait_for_a_request_of_weft_when_it_stops() -> anyhow::R
         "{logged}"
     );
     engines.end()
+}
+
+/// Adds the runtime `slow`, and returns a file. While that exists, a start writes a line to it and waits.
+async fn add_slow_runtime(host: &mut EngineHost) -> anyhow::Result<PathBuf> {
+    let runtime = host.directory().join("slow");
+    let hold = host.directory().join("hold");
+    let script = format!(
+        "#!/bin/sh\ncase \"$*\" in *' create '*) [ ! -e {0} ] || echo >{0}; while [ -e {0} ]; do sleep 0.2; done ;; esac\nexec runc \"$@\"\n",
+        hold.display()
+    );
+    fs::write(&runtime, script)?;
+    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755))?;
+    host.restart_engine_with(&json!({"runtimes": {"slow": {"path": runtime}}}))
+        .await?;
+    Ok(hold)
 }
 
 /// Starts hosts with the network `app`.

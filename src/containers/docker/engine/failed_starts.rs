@@ -134,14 +134,8 @@ impl FailedStarts {
             return Ok(());
         }
         // Another address is better than no start.
-        let _ = timeout(
-            RETRY_MAX,
-            signals
-                .is_released
-                .subscribe()
-                .wait_for(|is_released| *is_released),
-        )
-        .await;
+        let mut released = signals.is_released.subscribe();
+        let _ = timeout(RETRY_MAX, released.wait_for(|is_released| *is_released)).await;
         for (id, container) in found {
             // The user may have started and stopped it meanwhile.
             if self.inspect_failed(&id, signals).await?.is_some() {
@@ -185,12 +179,11 @@ impl FailedStarts {
         }
         self.process.until_accepting().await;
         let mut stopped = list_containers(&self.client, &json!({"status": ["exited"]})).await?;
-        let needs_weft = |container: &ContainerSummary| {
-            container.network_ids().any(|id| copies.contains_key(id))
-                || records
-                    .iter()
-                    .any(|record| container.refers_to(record.name.as_str()))
+        let is_copy = |name: &str, id: &str| {
+            copies.contains_key(id) || records.iter().any(|record| record.name.as_str() == name)
         };
+        let needs_weft =
+            |container: &ContainerSummary| container.networks().any(|(name, id)| is_copy(name, id));
         stopped.sort_by_cached_key(|container| !needs_weft(container));
         let mut others = Vec::new();
         for listed in stopped {
@@ -201,7 +194,12 @@ impl FailedStarts {
             {
                 // The container with its namespace may have been restarting at the last attempt.
                 let is_ours = container.start_error().is_some_and(|error| {
-                    (needs_weft && is_caused_by(&self.driver, error))
+                    let is_missing =
+                        |network: &str| error.ends_with(&format!("network {network} not found"));
+                    let lacks_other_network = listed.networks().any(|(name, id)| {
+                        !is_copy(name, id) && (is_missing(name) || is_missing(id))
+                    });
+                    (needs_weft && !lacks_other_network && is_caused_by(&self.driver, error))
                         || (is_waiting && error.contains(NO_NAMESPACE))
                 });
                 let list = if is_ours { &mut found } else { &mut others };

@@ -82,10 +82,13 @@ impl ContainerSummary {
         self.network_settings.networks.contains_key(network)
     }
 
-    /// Returns the ids of the networks in which it has run.
-    pub(super) fn network_ids(&self) -> impl Iterator<Item = &str> {
-        let all = self.network_settings.networks.values();
-        all.filter_map(|settings| settings.get("NetworkID")?.as_str())
+    /// Returns the name and the id of each of its networks. The id is empty until it has run there.
+    pub(super) fn networks(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.network_settings.networks.iter();
+        all.map(|(name, settings)| {
+            let id = settings.get("NetworkID").and_then(Value::as_str);
+            (name.as_str(), id.unwrap_or_default())
+        })
     }
 
     /// Returns its settings for a network, if they have an id that the engine no longer lists.
