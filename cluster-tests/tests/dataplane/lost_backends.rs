@@ -9,7 +9,7 @@ use cluster_tests::cluster::{Cluster, DEADLINE, Observation, Underlay, until};
 
 use super::{
     WEFT, join,
-    servers::{Backend, addresses, connect, create_network, echo, set_labels, weft},
+    servers::{Backend, addresses, connect, create_network, echo, set_labels, until_refused, weft},
 };
 
 const AWAY: usize = 1;
@@ -26,6 +26,41 @@ async fn connections_end_with_the_host_of_their_backend_but_not_with_its_daemon(
 #[ignore = "needs root and ip"]
 async fn connections_end_with_a_policy_and_after_a_restart_of_the_daemon() -> anyhow::Result<()> {
     lose_backend("--ipv6 -o weft.policy=enforce", true).await
+}
+
+/// The leader removes a service of labels 30 s after its last container.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and ip"]
+async fn connections_to_a_lost_backend_end_with_their_service() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "--ipv6").await?;
+    let _backend = Backend::start(&cluster[LOST], "lost").await?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let mut services = Vec::new();
+    for name in ["web", "lost"] {
+        let mut streams = Vec::new();
+        for address in addresses(&weft(&cluster[0], &format!("service create app {name}")).await?)?
+        {
+            let connected = until("the service has its backend", async || {
+                connect(&client.sandbox, (address, 80)).map(Observation::Satisfied)
+            });
+            streams.push(connected.await?.1);
+        }
+        services.push((name, streams));
+    }
+    let first = services[0].1[0].peer_addr()?.ip();
+
+    cluster.power_off(LOST).await?;
+    until_refused(&client.sandbox, (first, 80)).await?;
+
+    for (name, streams) in services {
+        cluster[0]
+            .run_line(&format!("service rm app {name}"))
+            .await?
+            .done()?;
+        until_reset(streams)?;
+    }
+    cluster.end().await
 }
 
 async fn lose_backend(options: &str, restarts: bool) -> anyhow::Result<()> {
@@ -66,13 +101,18 @@ async fn lose_backend(options: &str, restarts: bool) -> anyhow::Result<()> {
         cluster[0].start()?;
     }
 
-    for mut stream in ended {
-        stream.set_read_timeout(Some(2 * DEADLINE))?;
-        let read = stream.read(&mut [0]).map_err(|error| error.kind());
-        assert_eq!(read, Err(ErrorKind::ConnectionReset), "{stream:?}");
-    }
+    until_reset(ended)?;
     for stream in &kept {
         echo(stream, 100)?;
     }
     cluster.end().await
+}
+
+fn until_reset(streams: Vec<TcpStream>) -> anyhow::Result<()> {
+    for mut stream in streams {
+        stream.set_read_timeout(Some(2 * DEADLINE))?;
+        let read = stream.read(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::ConnectionReset), "{stream:?}");
+    }
+    Ok(())
 }

@@ -30,8 +30,11 @@ use weft_dataplane::{BalancerLayout, Dataplane, KernelBalancer, NamespaceFeature
 use weft_transport::{RowEvent, Stopped, WatcherEvent};
 
 use super::{
-    KernelAccess, lost_backends::LostBackends, port_process::PortTargets,
-    reply_routes::RoutedSandboxes, until_synced,
+    KernelAccess,
+    lost_backends::{LostBackends, reset_before_removal},
+    port_process::PortTargets,
+    reply_routes::RoutedSandboxes,
+    until_synced,
 };
 use crate::{
     ServiceError,
@@ -331,6 +334,8 @@ impl Balancers {
     ) {
         let of_network = self.get(network).unwrap_or_default();
         let mut state = of_network.state.lock().await;
+        // At a start, the kernel may have services that were removed meanwhile.
+        let may_remove = !tasks.contains_key(&network) || changes.values().any(Option::is_none);
         for (name, record) in changes {
             state.balancer.handle_service(name, record);
         }
@@ -341,6 +346,14 @@ impl Balancers {
             self.clear(network).await;
             self.networks.send_modify(|all| drop(all.remove(&network)));
             return;
+        }
+        if may_remove {
+            let services = state.balancer.services().values();
+            let kept = services
+                .flat_map(|service| &service.addresses)
+                .copied()
+                .collect();
+            reset_before_removal(&self.kernel, network, &kept).await;
         }
         of_network.changed.notify_one();
         tasks.entry(network).or_insert_with(|| {
@@ -378,6 +391,7 @@ impl Balancers {
             if kernel.has_services().await?
                 && let Some(record) = &record
             {
+                reset_before_removal(&self.kernel, network, &BTreeSet::new()).await;
                 let mut routed = RoutedSandboxes::default();
                 self.adopt_sandboxes(network, &mut routed);
                 routed

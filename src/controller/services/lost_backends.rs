@@ -128,9 +128,45 @@ impl LostBackends {
             }
         });
         match self.kernel.balancer(self.network).await? {
-            Some(kernel) => kernel.reset_connections(&lost).await,
+            Some(kernel) => {
+                kernel
+                    .reset_connections(|flow| lost.contains(&flow.server))
+                    .await
+            }
             None => Ok(()),
         }
+    }
+}
+
+/// Resets the connections to absent backends of all services except those with the addresses `kept`. A reset needs the service's address,
+/// so it cannot follow the removal.
+pub(super) async fn reset_before_removal(
+    kernel: &KernelAccess,
+    network: NetworkId,
+    kept: &BTreeSet<IpAddr>,
+) {
+    let reset = async {
+        let Some(balancer) = kernel.balancer(network).await? else {
+            return Ok(());
+        };
+        let removed = &balancer.service_addresses().await? - kept;
+        if removed.is_empty() {
+            return Ok(());
+        }
+        let entries = kernel
+            .handle
+            .list(network, Some(ENDPOINTS.name()))
+            .await
+            .map_err(io::Error::other)?;
+        let present = addresses(entries.iter().map(|entry| &entry.value));
+        balancer
+            .reset_connections(|flow| {
+                removed.contains(&flow.destination) && !present.contains(&flow.server)
+            })
+            .await
+    };
+    if let Err(error) = reset.await {
+        tracing::warn!(%network, %error, "cannot reset the connections of a removed service: they stay open");
     }
 }
 

@@ -15,9 +15,12 @@ use nix::{
 };
 use socket2::{Domain, Socket, Type};
 
-use super::{KernelBalancer, families_of};
+use super::{KernelBalancer, families_of, routes};
 use crate::{
-    core::model::{Family, PortProtocol},
+    core::{
+        model::{Family, PortProtocol},
+        services::flows::Flow,
+    },
     linux::namespace,
 };
 
@@ -34,17 +37,20 @@ impl KernelBalancer {
         Ok(servers)
     }
 
-    /// Resets the connections that services have passed to these backends.
+    /// Returns the addresses of the installed services.
     #[doc(hidden)]
-    pub async fn reset_connections(&self, backends: &BTreeSet<IpAddr>) -> io::Result<()> {
+    pub async fn service_addresses(&self) -> io::Result<BTreeSet<IpAddr>> {
+        routes::list_services(&self.netlink).await
+    }
+
+    /// Resets some of the connections that the installed services have passed to backends.
+    #[doc(hidden)]
+    pub async fn reset_connections(&self, is_lost: impl Fn(&Flow) -> bool) -> io::Result<()> {
         let mut ended = Vec::new();
-        for family in families_of(backends) {
+        for family in families_of(&self.service_addresses().await?) {
             for found in self.connections(family, PortProtocol::Tcp).await? {
                 let flow = found.flow;
-                if found.is_open()
-                    && backends.contains(&flow.server)
-                    && flow.server != flow.destination
-                {
+                if found.is_open() && is_lost(&flow) && flow.server != flow.destination {
                     found.delete(self.table(family)).await?;
                     ended.push((SocketAddr::new(flow.destination, flow.port), found.client));
                 }
