@@ -1,6 +1,6 @@
 //! Access to the [paths](crate::core::paths) of the node.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -36,6 +36,12 @@ impl Handle {
     pub async fn paths(&self) -> Result<PathsView, Stopped> {
         self.ask(|node, now| node.paths().view(now.instant, node.membership()))
             .await
+    }
+
+    /// Returns the members that plain VXLAN cannot reach because of a NAT.
+    #[doc(hidden)]
+    pub async fn members_beyond_nat(&self) -> Result<BTreeSet<NodeId>, Stopped> {
+        self.ask(|node, _| node.paths().members_beyond_nat()).await
     }
 
     /// Replaces the public keys that the node sends to the members with a tunnel.

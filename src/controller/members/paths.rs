@@ -129,8 +129,21 @@ impl FaultSource for PathFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let found = async move {
             let mut found = faults(&self.0.paths().await?, inputs.members);
-            for has_nat in [true, false] {
-                found.extend(self.divided_networks(inputs, has_nat).await?);
+            let beyond_nat = self.0.members_beyond_nat().await?;
+            let plan = self.0.path_plan().borrow().clone();
+            let needed = plan.tunnels.iter().filter(|(_, tunnel)| tunnel.is_needed());
+            let others = needed
+                .map(|(node, _)| *node)
+                .filter(|node| !beyond_nat.contains(node))
+                .collect();
+            for (nodes, obstacle, severity) in [
+                (&beyond_nat, "NAT", Severity::Problem),
+                (&others, "a firewall or a missing route", Severity::Warning),
+            ] {
+                found.extend(
+                    self.divided_networks(inputs, nodes, obstacle, severity)
+                        .await?,
+                );
             }
             Ok(found)
         };
@@ -139,22 +152,15 @@ impl FaultSource for PathFaults {
 }
 
 impl PathFaults {
-    /// Finds the plain networks with endpoints on both sides of a NAT, or of another obstacle, which may pass.
+    /// Finds the plain networks with endpoints on both sides of an obstacle.
     async fn divided_networks(
         &self,
         inputs: FaultInputs<'_>,
-        has_nat: bool,
+        beyond: &BTreeSet<NodeId>,
+        obstacle: &str,
+        severity: Severity,
     ) -> Result<Vec<NodeFault>, Stopped> {
-        let plan = self.0.path_plan().borrow().clone();
-        let is_cut_off = |named: &&NamedMember| {
-            let tunnel = plan.tunnels.get(&named.member.node);
-            tunnel.is_some_and(|tunnel| tunnel.has_nat == has_nat && tunnel.is_needed())
-        };
-        let (obstacle, severity) = if has_nat {
-            ("NAT", Severity::Problem)
-        } else {
-            ("a firewall or a missing route", Severity::Warning)
-        };
+        let is_cut_off = |named: &&NamedMember| beyond.contains(&named.member.node);
         let cut_off: Vec<_> = inputs.members.iter().filter(is_cut_off).collect();
         let own = inputs.members.iter().find(|named| named.member.ours);
         let Some(own) = own.filter(|_| !cut_off.is_empty()) else {

@@ -195,8 +195,8 @@ pub(crate) async fn check_plain_join(
         return Ok(());
     }
     let peers = handle.rows(OVERLAY_PEERS.of(network.id)).await?;
-    let mut owners = peers.iter().filter_map(|row| plan.tunnels.get(&row.owner));
-    let Some(tunnel) = owners.find(|tunnel| tunnel.has_nat && tunnel.is_needed()) else {
+    let beyond_nat = handle.members_beyond_nat().await?;
+    let Some(beyond) = peers.iter().find(|row| beyond_nat.contains(&row.owner)) else {
         return Ok(());
     };
     let containers = store.access(|store| store.containers()).await?;
@@ -208,7 +208,7 @@ pub(crate) async fn check_plain_join(
     {
         return Ok(());
     }
-    let Some(node) = context.admitted_names().await?.remove(&tunnel.card.node) else {
+    let Some(node) = context.admitted_names().await?.remove(&beyond.owner) else {
         return Ok(());
     };
     let name = network.name;

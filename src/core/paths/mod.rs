@@ -508,6 +508,15 @@ impl Paths {
         }
     }
 
+    /// Returns the members with a tunnel that a NAT separates from this node. Two hosts behind one NAT need a tunnel only during a fault.
+    #[doc(hidden)]
+    pub fn members_beyond_nat(&self) -> BTreeSet<NodeId> {
+        let beyond = self.pairs.iter().filter(|(_, pair)| {
+            pair.plan().is_some_and(|tunnel| tunnel.has_nat) && !pair.was_direct()
+        });
+        beyond.map(|(node, _)| *node).collect()
+    }
+
     fn known_addresses(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let pairs = self.pairs.iter();
         pairs.filter_map(|(node, pair)| Some((*node, pair.known_address()?)))

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Observation, Release, Site, Underlay, until};
+use cluster_tests::cluster::{Cluster, NatRouter, Observation, Release, Site, Underlay, until};
 use weft::{
     api::http::types::Status,
     core::diagnosis::{Diagnosis, Finding, Severity},
@@ -39,22 +39,23 @@ async fn plain_network_refuses_the_endpoint_until_it_is_encrypted() -> anyhow::R
 #[ignore = "needs root, ip and nft"]
 async fn cut_link_without_nat_is_reported_and_refuses_no_endpoint() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
-    create_network(&cluster, "").await?;
-    let far = join(&cluster, 2, "app", "far").await?;
-    let other = cluster.underlay()?.address(2).to_string();
-    cluster
-        .host(1)?
-        .ip(&["route", "add", "blackhole", &other])?;
-    cluster.until_path(1, 2, "relayed").await?;
+    join_while_link_is_cut(cluster).await
+}
 
-    let near = join(&cluster, 1, "app", "near").await?;
-
-    until_reported(&cluster[1], "cannot pass a firewall or a missing route").await?;
-    cluster
-        .host(1)?
-        .ip(&["route", "delete", "blackhole", &other])?;
-    near.until_reaches(&far).await?;
-    cluster.end().await
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn cut_link_behind_one_nat_refuses_no_endpoint() -> anyhow::Result<()> {
+    let router = NatRouter {
+        has_random_ports: true,
+        has_firewall: true,
+    };
+    let home = Site::Home {
+        routers: vec![router],
+        hosts: 2,
+        subnet: 1,
+    };
+    let cluster = Cluster::start_in(WEFT, &[Site::Public, home], 3).await?;
+    join_while_link_is_cut(cluster).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,4 +145,24 @@ async fn fail_to_join(
         "{status}: {logged}"
     );
     Ok(())
+}
+
+async fn join_while_link_is_cut(cluster: Cluster) -> anyhow::Result<()> {
+    create_network(&cluster, "-o encrypted=false").await?;
+    until_healthy(&cluster).await?;
+    let far = join(&cluster, 2, "app", "far").await?;
+    let other = cluster.underlay()?.address(2).to_string();
+    cluster
+        .host(1)?
+        .ip(&["route", "add", "blackhole", &other])?;
+    cluster.until_path(1, 2, "relayed").await?;
+
+    let near = join(&cluster, 1, "app", "near").await?;
+
+    until_reported(&cluster[1], "cannot pass a firewall or a missing route").await?;
+    cluster
+        .host(1)?
+        .ip(&["route", "delete", "blackhole", &other])?;
+    near.until_reaches(&far).await?;
+    cluster.end().await
 }

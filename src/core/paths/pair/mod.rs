@@ -84,6 +84,8 @@ struct NatEvidence {
     is_own_translated: bool,
     is_member_behind_nat: bool,
     is_own_behind_nat: bool,
+    /// The advertised addresses of this node and of the member when they last connected the pair.
+    direct_between: Option<[SocketAddr; 2]>,
 }
 
 #[derive(Debug)]
@@ -474,7 +476,7 @@ impl PairState {
             check.grace.take_if(|until| *until <= now);
         }
         self.update_selector(context);
-        self.select_route(now);
+        self.select_route(now, context.own.advertised);
         self.ping(now, context.own);
         self.call(now, context.member);
         self.offer(now);
@@ -498,14 +500,17 @@ impl PairState {
         }
     }
 
-    fn select_route(&mut self, now: Instant) {
+    fn select_route(&mut self, now: Instant, own: SocketAddr) {
         let Some(card) = self.card else {
             return;
         };
+        let addresses = [own, card.advertised];
+        self.nat.direct_between.take_if(|known| *known != addresses);
         if self.calls.reached(now) == Some(card.advertised) && self.calls.is_called_directly(now) {
             if self.is_used {
                 tracing::info!(node = %self.node, "advertised addresses connect this node with a member again");
             }
+            self.nat.direct_between = Some(addresses);
             return self.set_direct();
         }
         if !self.needs_tunnel(now) {
@@ -690,6 +695,11 @@ impl PairState {
     /// Also counts a NAT that this node has found with other members.
     fn may_have_nat(&self) -> bool {
         self.has_nat() || self.nat.is_own_behind_nat
+    }
+
+    pub(super) fn was_direct(&self) -> bool {
+        let nat = &self.nat;
+        nat.direct_between.is_some() && !nat.is_member_translated && !nat.is_own_translated
     }
 
     pub(super) fn has_tunnel(&self) -> bool {
