@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use anyhow::ensure;
-use cluster_tests::cluster::{EngineHost, Engines, Observation, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use serde_json::json;
 
 use super::{
@@ -166,6 +166,41 @@ async fn engine_does_not_wait_for_a_request_of_weft_when_it_stops() -> anyhow::R
     ensure!(
         !logged.contains("Error shutting down http server"),
         "{logged}"
+    );
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_is_started_if_its_copy_was_pruned_between_two_attempts() -> anyhow::Result<()> {
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+    // The engine waits 6.4 s after the seventh failure.
+    let script = "echo >>/runs; [ $(wc -l </runs) -gt 7 ] && exec sleep 600";
+    let run = format!(
+        "run --detach --name late --network app --restart always --stop-signal KILL {IMAGE} sh -c"
+    );
+    host.docker(&Vec::from_iter(run.split(' ').chain([script])))
+        .await?
+        .done()?;
+    let until_shown = async |field: &str, expected: &str| {
+        until(&format!("{field} is {expected}"), async || {
+            let shown = docker(host, &format!("inspect --format {{{{{field}}}}} late")).await?;
+            Ok(Observation::when(shown.trim() == expected, || shown))
+        })
+        .await
+    };
+    until_shown(".RestartCount", "7").await?;
+
+    docker(host, "network prune --force").await?;
+
+    until_shown(".State.Status", "running").await?;
+    until_joined(host, &["late"]).await?;
+    until_running(host, &["late"]).await?;
+    ensure!(
+        !host.logged().contains("docker network disconnect"),
+        "{}",
+        host.logged()
     );
     engines.end()
 }

@@ -15,6 +15,8 @@ use super::{
 };
 
 const NETWORKS: [&str; 4] = ["a", "b", "c", "d"];
+const CREATE_AS_COMPOSE: &str =
+    "network create --driver weft --ipam-driver weft --label com.docker.compose.project=mixed";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and Compose"]
@@ -76,24 +78,15 @@ async fn project_starts_on_two_hosts_at_once_with_compose_5() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and Compose 5"]
-async fn pruned_network_returns_with_compose_5() -> anyhow::Result<()> {
+async fn removed_copy_can_be_replaced_with_compose_5() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 1).await?;
     engines.start_weft().await?;
     let host = &engines.hosts()[0];
-    host.compose(
-        "shop",
-        &project(&["default"]).to_string(),
-        "run --rm -T app echo",
-    )
-    .await?;
-
-    docker(host, "network prune --force").await?;
-
-    until_driver(host, "shop_default", "weft").await?;
-    let file = project(&["default"]).to_string();
+    let mut file = project(&["default"]);
     for command in ["up --detach", "stop"] {
-        host.compose("shop", &file, command).await?;
+        host.compose("shop", &file.to_string(), command).await?;
     }
+
     docker(host, "network rm shop_default").await?;
     until("the container has lost the old id", async || {
         let id = docker(
@@ -104,7 +97,67 @@ async fn pruned_network_returns_with_compose_5() -> anyhow::Result<()> {
         Ok(Observation::when(id.trim().is_empty(), || id))
     })
     .await?;
-    host.compose("shop", &file, "up --detach").await?;
+    let logged = host.logged();
+    let (before, _) = logged
+        .split_once("stopped container connected")
+        .unwrap_or((&logged, ""));
+    ensure!(
+        !before.contains("network created in the Docker engine"),
+        "the copy has returned at once: {logged}"
+    );
+    host.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+    file["networks"]["default"]["driver_opts"] = json!({"weft.policy": "enforce"});
+    host.compose("shop", &file.to_string(), "up --detach --force-recreate")
+        .await?;
+
+    let network = host.client().network("shop_default").await?.network;
+    ensure!(NetworkPolicy::of(&network).is_enforced(), "{network:?}");
+
+    host.compose("shop", &file.to_string(), "down").await?;
+    docker(host, "network prune --force").await?;
+
+    check_stays_removed(host, "shop_default").await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn new_network_that_was_used_or_changed_keeps_its_subnet() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+    let host = &engines.hosts()[0];
+    let mut replaced = Vec::new();
+
+    for (name, command) in [
+        ("used", format!("docker create --network used {IMAGE} true")),
+        (
+            "changed",
+            "network update changed -o weft.policy=enforce".to_owned(),
+        ),
+        ("written", "table put written notes key value".to_owned()),
+    ] {
+        docker(host, &format!("{CREATE_AS_COMPOSE} {name}")).await?;
+        run_in(host, name, "true").await?;
+        let output = match Vec::from_iter(command.split(' ')).as_slice() {
+            ["docker", arguments @ ..] => host.docker(arguments).await?,
+            arguments => host.weft(arguments).await?,
+        };
+        output.done()?;
+        let before = host.client().network(name).await?.network;
+        let subnet = before.subnets[0].prefix;
+
+        let fixed = docker(
+            host,
+            &format!("{CREATE_AS_COMPOSE} --subnet {subnet} {name}2"),
+        )
+        .await;
+
+        if fixed.is_ok() || host.client().network(name).await?.network != before {
+            replaced.push(name);
+        }
+    }
+    ensure!(replaced.is_empty(), "{replaced:?}");
     engines.end()
 }
 
@@ -188,11 +241,12 @@ async fn backend_reaches_itself_by_the_name_of_its_service() -> anyhow::Result<(
 
 /// The requests of one Compose file, in the order that takes the fixed subnet first.
 async fn automatic_subnet_yields_to_a_fixed_one(host: &EngineHost) -> anyhow::Result<()> {
-    let create =
-        "network create --driver weft --ipam-driver weft --label com.docker.compose.project=mixed";
-
-    docker(host, &format!("{create} automatic")).await?;
-    docker(host, &format!("{create} --subnet 10.0.0.0/23 fixed")).await?;
+    docker(host, &format!("{CREATE_AS_COMPOSE} automatic")).await?;
+    docker(
+        host,
+        &format!("{CREATE_AS_COMPOSE} --subnet 10.0.0.0/23 fixed"),
+    )
+    .await?;
 
     for name in ["automatic", "fixed"] {
         run_in(host, name, "true").await?;
@@ -273,18 +327,8 @@ async fn changed_file_reaches_weft_after_down(engines: &mut Engines) -> anyhow::
     host.kill_weft()?;
     host.start_weft(&[])?;
     host.until_up().await?;
-    // Its copy proves that the daemon has compared the networks.
-    until("a network is created", async || {
-        host.weft(&["network", "create", "witness"]).await?.done()?;
-        Ok(Observation::Satisfied(()))
-    })
-    .await?;
-    until_driver(host, "witness", "weft").await?;
 
-    ensure!(
-        docker(host, "network inspect shop_default").await.is_err(),
-        "the copy has returned"
-    );
+    check_stays_removed(host, "shop_default").await?;
     file["networks"]["default"]["driver_opts"] = json!({"weft.policy": "enforce"});
     host.compose("shop", &file.to_string(), "up --detach")
         .await?;
@@ -353,6 +397,24 @@ async fn down_and_up_need_no_leader(engines: &mut Engines) -> anyhow::Result<()>
     }
     engines.host(0).start_weft(&[])?;
     engines.host(0).until_up().await
+}
+
+async fn check_stays_removed(host: &EngineHost, name: &str) -> anyhow::Result<()> {
+    // Its copy proves that the daemon has compared the networks.
+    until("a network is created", async || {
+        host.weft(&["network", "create", "witness"]).await?.done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+    until_driver(host, "witness", "weft").await?;
+
+    ensure!(
+        docker(host, &format!("network inspect {name}"))
+            .await
+            .is_err(),
+        "the copy has returned"
+    );
+    Ok(())
 }
 
 async fn check_subnet(host: &EngineHost, name: &str) -> anyhow::Result<()> {

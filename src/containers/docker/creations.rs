@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time::Instant;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::model::{NetworkId, Prefix};
+use weft_core::model::{NetworkId, NetworkRecord, Prefix};
 
 /// How long an offer or a rejection is kept for a network that the engine does not list.
 const KEPT: Duration = Duration::from_secs(60);
@@ -43,8 +43,8 @@ struct CreationState {
     next_bridges: Vec<Prefix>,
     /// The unanswered requests for pools, each with the subnet that its user has chosen.
     requests: Vec<Weak<Option<Prefix>>>,
-    /// The subnets that Weft has chosen for new networks, and when.
-    recent: BTreeMap<Prefix, Instant>,
+    /// The subnets that Weft has chosen for new networks, each with the time and the first record of its network.
+    recent: BTreeMap<Prefix, (Instant, NetworkRecord)>,
     /// When the missing copies were removed.
     removed: BTreeMap<NetworkId, Instant>,
     /// The subnets of the copy that this node is creating.
@@ -274,17 +274,27 @@ impl Creations {
     }
 
     /// Notes the subnets of a network that the cluster did not have.
-    pub(super) fn mark_new(&self, subnets: &[Prefix]) {
+    pub(super) fn mark_new(&self, subnets: &[Prefix], record: &NetworkRecord) {
         for subnet in subnets.iter().filter(|subnet| self.is_automatic(**subnet)) {
-            self.lock().recent.insert(*subnet, Instant::now());
+            self.lock()
+                .recent
+                .insert(*subnet, (Instant::now(), record.clone()));
         }
     }
 
     /// Returns the subnets that Weft has chosen for new networks in the last minute.
     pub(super) fn recent(&self) -> Vec<Prefix> {
         let recent = &mut self.lock().recent;
-        recent.retain(|_, since| since.elapsed() < KEPT);
+        recent.retain(|_, (since, _)| since.elapsed() < KEPT);
         recent.keys().copied().collect()
+    }
+
+    /// Returns whether a subnet is [recent](Self::recent), and no command has changed its network.
+    pub(super) fn is_unchanged(&self, subnet: Prefix, record: &NetworkRecord) -> bool {
+        self.lock()
+            .recent
+            .get(&subnet)
+            .is_some_and(|(_, first)| first == record)
     }
 
     /// Returns why containers cannot use a network of the engine. A reason that may pass counts only if the container `is_late`.

@@ -8,7 +8,7 @@ use weft_core::{
     allocator::AllocatorError,
     model::{NetworkId, NetworkRecord, Prefix},
     services::reservations::is_reservation,
-    tables::SERVICES,
+    tables::{SERVICES, is_reserved},
 };
 use weft_transport::MemberView;
 
@@ -84,7 +84,7 @@ impl Networks {
         }
     }
 
-    /// Returns whether this host has an endpoint or a container in a network. `true` if that is unknown.
+    /// Returns whether this host has an endpoint or a container in a network, or knows a table entry of it. `true` if that is unknown.
     pub(crate) async fn is_used_here(&self, network: NetworkId) -> bool {
         let Ok(mut copies) = self.store.access(|store| store.engine_networks()).await else {
             return true;
@@ -99,7 +99,11 @@ impl Networks {
             }
         }
         let endpoints = self.store.own_endpoints(network).await;
-        !endpoints.is_ok_and(|endpoints| endpoints.is_empty())
+        if !endpoints.is_ok_and(|endpoints| endpoints.is_empty()) {
+            return true;
+        }
+        let entries = self.handle.list(network, None).await;
+        !entries.is_ok_and(|entries| entries.iter().all(|entry| is_reserved(&entry.table)))
     }
 
     async fn is_unused(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use serde::de::IgnoredAny;
-use weft_controller::{ControllerError, CreateNetwork, PROJECT_LABEL, SubnetRequest};
+use weft_controller::{ControllerError, CreateNetwork, SubnetRequest};
 use weft_core::{
     allocator::AllocatorError,
     model::{Family, Name, NetworkRecord, Prefix, is_internal},
@@ -111,9 +111,9 @@ impl EngineFollower {
             Some(record) => self.apply_definition(network, record).await?,
             None if is_old_copy => return Ok(()),
             None => {
-                self.creations.mark_new(&network.subnets());
                 // It may be that of a faster host.
                 let record = self.create_in_cluster(request_for(network, name)).await?;
+                self.creations.mark_new(&network.subnets(), &record);
                 self.apply_definition(network, record).await?
             }
         };
@@ -295,29 +295,24 @@ impl EngineFollower {
     /// Creates new networks of Compose again, because another network of their file may have these subnets as fixed ones.
     pub(super) async fn move_out_of(&mut self, subnets: &[Prefix]) -> Result<(), ReconcileError> {
         let lists = self.read_lists().await?;
-        let automatic = self.creations.recent();
         for network in &lists.listed {
-            let pools = network.subnets();
-            let can_move = network.labels.contains_key(PROJECT_LABEL)
-                && pools.iter().all(|pool| automatic.contains(pool))
-                && pools.iter().any(|pool| subnets.contains(pool));
-            let id = lists.ours.get(&network.id).filter(|_| can_move);
+            let id = lists.ours.get(&network.id);
             let Some(record) = lists.records().find(|record| Some(&record.id) == id) else {
                 continue;
             };
-            // The engine refuses this if a container runs in it.
+            let pools = network.subnets();
+            let can_move = pools.iter().any(|pool| subnets.contains(pool))
+                && pools
+                    .iter()
+                    .all(|pool| self.creations.is_unchanged(*pool, record));
+            // Stopped containers count only while the engine has the network.
+            if !can_move || !self.controller.networks.remove_if_unused(record).await? {
+                continue;
+            }
             self.client
                 .delete(&format!("/networks/{}", network.id))
                 .await?;
             let definition = definition_of(network);
-            if !matches!(
-                self.controller.networks.remove_if_unused(record).await,
-                Ok(true)
-            ) {
-                self.create_copy(record, &network.name, definition, network.internal)
-                    .await?;
-                continue;
-            }
             let mut request =
                 self.copy_request(record, &network.name, definition, network.internal);
             request.ipam.config.clear();

@@ -4,7 +4,7 @@
 //! from those of the host. It is no official interface, so a container without a readable file just waits for the API.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
@@ -90,6 +90,7 @@ impl EngineFollower {
     /// Waits until the engine answers. Meanwhile, publishes the names and labels of the containers that it starts.
     pub(super) async fn until_api_opens(&mut self) -> Result<EngineVersion, ReconcileError> {
         let mut files = ContainerFiles::new(&self.controller).await?;
+        let label_keys = self.controller.engine.own_label_keys().await?;
         let client = self.client.within(OPEN_WITHIN);
         let version = client.get("/version");
         tokio::pin!(version);
@@ -100,7 +101,7 @@ impl EngineFollower {
             }
             for id in files.changed().await {
                 if let Some(container) = files.read(&id).await
-                    && !Box::pin(self.name_from_file(&id, container)).await?
+                    && !Box::pin(self.name_from_file(&id, container, label_keys.get(&id))).await?
                 {
                     files.written.remove(&id);
                 }
@@ -113,6 +114,7 @@ impl EngineFollower {
         &mut self,
         id: &str,
         mut container: EngineContainer,
+        label_keys: Option<&BTreeSet<String>>,
     ) -> Result<bool, ControllerError> {
         // The other endpoints have their names, and a more recent health than the file.
         let new = container.endpoints().filter(|(_, endpoint)| {
@@ -130,14 +132,9 @@ impl EngineFollower {
         if lists.is_empty() {
             return Ok(true);
         }
-        let engine = &self.controller.engine;
-        let networks = engine.networks().await?;
+        let networks = self.controller.engine.networks().await?;
         // Without stored keys, each label may come from the image.
-        let keys = engine
-            .own_label_keys()
-            .await?
-            .remove(id)
-            .unwrap_or_default();
+        let keys = label_keys.cloned().unwrap_or_default();
         let labels = container.take_labels();
         container.own_labels = OwnLabels::with_keys(labels, container.image_name(), keys);
         self.containers.insert(id, container);

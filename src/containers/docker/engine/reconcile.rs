@@ -76,7 +76,7 @@ impl EngineFollower {
                 continue;
             };
             if lists.records().any(|record| record.id == *id) {
-                self.reconnect_stopped(network, &lists, &mut problems).await;
+                all &= self.reconnect_stopped(network, &lists, &mut problems).await;
                 let detail = self.inspect(&network.id).await?;
                 record_usage(&mut in_use, &detail, *id);
                 all &= self.name_listed(&detail, *id).await;

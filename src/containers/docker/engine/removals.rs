@@ -49,18 +49,13 @@ impl NetworkRemovals {
 }
 
 impl EngineFollower {
-    /// Lets the pruned copies return at once, if their Compose can replace them. An older one must create them to pass on its file.
+    /// Ends the wait for replacements: a prune is none.
     pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
         self.read_lists().await?;
-        let mut pruned = std::mem::take(&mut self.removals.0);
-        pruned.retain(|_, missing_since| missing_since.is_some());
-        let engine = &self.controller.engine;
-        let forgotten = engine.change_notes(|notes| {
-            notes
-                .of_projects
-                .retain(|network, _| !pruned.contains_key(network));
-        });
-        Ok(forgotten.await?)
+        self.removals
+            .0
+            .retain(|_, missing_since| missing_since.is_none());
+        Ok(())
     }
 
     /// Notes that the project of a container runs on this host.

@@ -43,6 +43,8 @@ pub(super) struct ContainerSummary {
     names: Vec<String>,
     #[serde(deserialize_with = "null_as_default")]
     network_settings: SummaryNetworks,
+    /// A text in a list.
+    state: Value,
     /// Only in a list.
     #[serde(deserialize_with = "null_as_default")]
     labels: SummaryLabels,
@@ -150,32 +152,39 @@ impl EngineFollower {
         }
     }
 
-    /// Connects the stopped containers of an earlier network of this name, once. Adds a problem for each container that fails.
+    /// Connects the stopped containers of an earlier network of this name, once. Adds a problem for each container that fails. Returns
+    /// `false` if this must be repeated soon.
     pub(super) async fn reconnect_stopped(
         &mut self,
         network: &EngineNetwork,
         lists: &NetworkLists,
         problems: &mut Vec<String>,
-    ) {
+    ) -> bool {
         if self.reconnected.contains(&network.id) {
-            return;
+            return true;
         }
         let name = &network.name;
         let filters = json!({"network": [name], "status": ["created", "exited", "restarting"]});
         let stopped = match list_containers(&self.client, &filters).await {
             Ok(stopped) => stopped,
-            Err(error) => return self.warn(&network.id, &error.to_string()),
+            Err(error) => {
+                self.warn(&network.id, &error.to_string());
+                return false;
+            }
         };
         for project in BTreeSet::from_iter(stopped.iter().filter_map(ContainerSummary::project)) {
             if let Err(error) = self.record_project(project, |used| used == name).await {
-                return self.warn(&network.id, &error.to_string());
+                self.warn(&network.id, &error.to_string());
+                return false;
             }
         }
         let before = problems.len();
-        for container in stopped
+        // The engine cannot connect a container between two attempts. The next one fails, and leaves it stopped.
+        let (restarting, stale): (Vec<_>, Vec<_>) = stopped
             .iter()
             .filter(|container| container.stale_settings(name, lists).is_some())
-        {
+            .partition(|container| container.state == "restarting");
+        for container in stale {
             let shown = container
                 .names
                 .first()
@@ -188,11 +197,12 @@ impl EngineFollower {
                 )),
             }
         }
-        if problems.len() == before {
+        if problems.len() == before && restarting.is_empty() {
             self.reconnected.insert(network.id.clone());
             // A container may have restarted while the copy was missing.
             self.start_signals.failure.notify_one();
         }
+        restarting.is_empty()
     }
 
     async fn reconnect(
@@ -211,6 +221,13 @@ impl EngineFollower {
         settings.retain(|name, _| !OF_LAST_START.contains(&name.as_str()));
         let mut settings = Value::Object(settings);
         let file = ContainerFiles::new(&self.controller).await?.read(id).await;
+        if file.is_none() {
+            tracing::warn!(
+                container = id,
+                network = network.name,
+                "cannot read the engine's data directory: a fixed MAC address of this container may be lost; if it has one, create it again"
+            );
+        }
         if let Some(mac) = file
             .as_ref()
             .and_then(|file| file.chosen_mac(&network.name))

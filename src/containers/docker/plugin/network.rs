@@ -218,7 +218,7 @@ pub(super) fn decode_any(body: &Bytes) -> usize {
         create.is_ok(),
         check.is_ok(),
         read::<NetworkIdRequest>(body).is_ok(),
-        read_create_endpoint(body).is_ok(),
+        read(body).and_then(requested_endpoint).is_ok(),
         read_endpoint(body).is_ok(),
         read_sandbox(body).is_ok(),
     ];
@@ -337,12 +337,10 @@ async fn create_endpoint(
     State(state): State<HandlerState>,
     body: Bytes,
 ) -> Result<PluginResponse<CreateEndpointResponse>, PluginCallError> {
-    let (docker_network, request) = read_create_endpoint(&body)?;
+    let request: CreateEndpoint = read(&body)?;
+    let has_mac = !request.interface.mac_address.is_empty();
+    let (docker_network, request) = requested_endpoint(request)?;
     let network = new_network::until_adopted(&state, &docker_network).await?;
-    let has_mac = !read::<CreateEndpoint>(&body)?
-        .interface
-        .mac_address
-        .is_empty();
     let created = state.controller.engine.create(network, request).await?;
     state
         .changes
@@ -353,9 +351,10 @@ async fn create_endpoint(
     Ok(PluginResponse(CreateEndpointResponse { interface: answer }))
 }
 
-/// Decodes a request for a new endpoint. Returns the id of its Docker network, and its properties.
-fn read_create_endpoint(body: &Bytes) -> Result<(String, EngineEndpoint), PluginCallError> {
-    let request: CreateEndpoint = read(body)?;
+/// Returns the id of a new endpoint's Docker network, and its properties.
+fn requested_endpoint(
+    request: CreateEndpoint,
+) -> Result<(String, EngineEndpoint), PluginCallError> {
     let interface = request.interface;
     let given = Some(interface.mac_address.as_str()).filter(|mac| !mac.is_empty());
     let mac = match given.or(request.options.get(MAC_OPTION).and_then(Value::as_str)) {
