@@ -182,8 +182,19 @@ async fn check_chosen(
         return Err(PluginCallError::PoolInUse(asked));
     }
     let controller = &state.controller;
-    if conflict(controller.context.network_list().await?).is_none() {
-        return Ok(());
+    let networks = controller.context.network_list().await?;
+    // A new network that could not move still has its copy, and its first containers may follow.
+    let recent = state.creations.recent();
+    let is_new = |network: &NetworkRecord| {
+        let mut prefixes = network.subnets.iter().map(|subnet| &subnet.prefix);
+        !state.creations.is_missing(network.id)
+            && prefixes.any(|has| overlaps(has) && recent.contains(has))
+    };
+    let must_stay = networks.iter().any(is_new);
+    match conflict(networks) {
+        None => return Ok(()),
+        Some(error) if must_stay => return Err(error),
+        Some(_) => {}
     }
     controller.networks.free_subnet_of_compose(asked).await?;
     conflict(controller.context.network_list().await?).map_or(Ok(()), Err)
