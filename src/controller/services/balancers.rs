@@ -400,7 +400,11 @@ impl Balancers {
             }
             kernel.clear().await
         };
-        let Err(error) = cleared.await else {
+        let mut cleared = cleared.await;
+        if cleared.is_err() && self.kernel.lacks_bridge(network).await {
+            cleared = Ok(());
+        }
+        let Err(error) = cleared else {
             self.leftovers.send_modify(|all| drop(all.remove(&network)));
             return;
         };
@@ -493,7 +497,11 @@ impl Balancers {
         shared: &NetworkBalancer,
         state: &mut BalancerState,
     ) -> Result<(), ServiceError> {
-        let applied = Box::pin(self.apply_now(network, shared, state)).await;
+        let mut applied = Box::pin(self.apply_now(network, shared, state)).await;
+        if applied.is_err() && self.kernel.lacks_bridge(network).await {
+            state.kernel = None;
+            applied = Box::pin(self.apply_now(network, shared, state)).await;
+        }
         let name = state.kernel.as_ref().map(|(_, it)| it.name.to_string());
         let applied = applied.map_err(|error| {
             ServiceError::kernel(

@@ -110,6 +110,11 @@ impl KernelAccess {
         }
     }
 
+    /// Returns whether the bridge was removed with the last endpoint of this host. A change fails if that happens meanwhile.
+    async fn lacks_bridge(&self, network: NetworkId) -> bool {
+        matches!(self.balancer(network).await, Ok(None))
+    }
+
     fn dataplane(&self) -> Option<&dyn Dataplane> {
         self.settings.get().map(|(dataplane, _)| &**dataplane)
     }
