@@ -21,7 +21,6 @@ mod ipam;
 mod members;
 mod networks;
 mod policy;
-mod relay;
 mod restores;
 mod run;
 mod services;
@@ -50,9 +49,9 @@ use weft_transport::{
 
 use self::{
     context::{
-        local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
+        host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks,
+        pending_removals::PendingRemovals,
     },
-    endpoints::host_guard::HostGuard,
     ipam::IpamDrivers,
     networks::allocation::NetworkAllocators,
     restores::Restores,
@@ -63,9 +62,11 @@ pub use self::networks::unused::{DEFINITION_OPTION, EngineContainers, PROJECT_LA
 #[doc(hidden)]
 pub use bench::{BENCH_CAPABILITY, BENCH_MAX, LEADERLESS_BENCH_CAPABILITY};
 pub use bench::{
-    BENCH_NETWORK, BenchDetails, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun,
-    BenchSeries, Benchmarks, DetailedBenchRun, SkippedNode,
+    BenchDetails, BenchError, BenchEvent, BenchNode, BenchRun, BenchSeries, Benchmarks,
+    DetailedBenchRun, SkippedNode,
 };
+pub use cluster::bench::{BENCH_NETWORK, BenchKind, BenchPlan};
+pub use cluster::error::is_removal_error;
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use context::faults::Faults;
 pub use decode::{MessageDirection, decode_any};
@@ -79,9 +80,11 @@ pub use diagnosis::{
 pub use drivers::warnings::is_warning_of_network;
 #[doc(hidden)]
 pub use endpoints::ignored::IgnoredInput;
+pub use endpoints::inspect::{EndpointDetailView, EntryDetail};
 pub use endpoints::names::EndpointNames;
 pub use endpoints::properties::UpdateEndpoint;
 pub use error::{ControllerError, OwnerNode, ServiceError};
+pub use members::MemberWithHistory;
 pub use members::reachability::Reachability;
 pub use members::versions::reads_actions;
 pub use members::voters::{
@@ -90,11 +93,10 @@ pub use members::voters::{
 #[doc(hidden)]
 pub use members::watch::StateOrLabels;
 pub use members::watch::{MemberLabels, MemberWatch, MemberWatchEvent};
-pub use members::{MemberWithHistory, NamedTransition};
 pub use networks::default_pools::PoolInUse;
 #[doc(hidden)]
 pub use networks::update::PLUGIN_UPDATE_CAPABILITY;
-pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
+pub use networks::update::{OutdatedNode, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
 #[doc(hidden)]
 pub use policy::Policies;
@@ -107,8 +109,8 @@ pub use services::port_users;
 pub use services::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, Services,
 };
-pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
-pub use stream_handlers::{RaftStreams, is_removal_error};
+pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine, StatusView};
+pub use stream_handlers::RaftStreams;
 pub use trust::TrustServices;
 pub use trust::authority::Authority;
 pub use trust::certificate::{Certificate, Lifetimes};
@@ -118,10 +120,10 @@ pub use trust::invitations::AddedMember;
 pub use trust::keys::{KeyRotationReport, Keys};
 pub use trust::node_removal::RemovedMember;
 pub use view::{
-    CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointDetailView, EndpointRequest,
-    EndpointState, EndpointView, EngineEndpoint, EngineView, EntryDetail, ListedNetwork,
-    NamedMember, NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, StatusView,
-    SubnetRequest, TableSummary,
+    CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointRequest, EndpointState,
+    EndpointView, EngineEndpoint, EngineView, ListedNetwork, NamedMember, NamedTransition,
+    NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, SubnetRequest, TableSummary,
+    UpdateNetwork,
 };
 
 pub use self::{

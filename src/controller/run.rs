@@ -15,9 +15,8 @@ use weft_core::{
 use weft_raft::ClusterLogUpdate;
 use weft_transport::{PutError, Stopped};
 
-use super::{
-    Controller, ControllerError, Restores, context::pending_removals::FIRST_RETRY, status::VERSION,
-};
+use super::{Controller, ControllerError, Restores, context::pending_removals::FIRST_RETRY};
+use crate::context::VERSION;
 
 /// Time limit for running operations when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);

@@ -13,24 +13,24 @@ use weft_core::{
         Severity,
         fault::{FaultCode, FaultSubject, NodeFault},
     },
-    model::{Name, NetworkId, NodeId},
+    model::{ClusterId, Name, NetworkId, NodeId},
     overlay::ProbeDepth,
 };
 use weft_driver::{DataplaneHealth, EncryptionView};
+use weft_raft::RaftStatus;
+use weft_transport::NodeStatus;
 
 use super::{
-    Controller, ControllerError, EngineView, Faults, NamedMember, StatusView,
+    Controller, ControllerError, EngineView, Faults, NamedMember, Setup,
     context::faults::FaultInputs, networks::encryption,
+};
+use crate::{
+    Certificate,
+    context::{OVERLAY, VERSION},
 };
 
 /// How long a node keeps running after its leave message, so that all members receive it.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
-
-/// The data plane of this driver is part of the node's status.
-pub(super) const OVERLAY: &str = "overlay";
-
-/// The version of the program.
-pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The disk with a node's data file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -342,4 +342,39 @@ fn docker_status(engine: EngineView, problems: BTreeMap<Name, String>) -> Docker
             .chain(of_networks)
             .collect(),
     }
+}
+
+/// Summary of a node's state.
+#[derive(Clone, Debug)]
+pub struct StatusView {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: Name,
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The version of the program.
+    pub version: &'static str,
+    /// The leader, as far as this node knows.
+    pub leader: Option<NodeId>,
+    /// This node's Raft state.
+    pub raft: RaftStatus,
+    /// Counters, members and queues.
+    pub runtime: NodeStatus,
+    /// The networks and their state on this node.
+    pub networks: BTreeMap<NetworkId, Setup>,
+    /// Number of endpoints of this node.
+    pub endpoints: usize,
+    /// The disk with the data file.
+    pub disk: Disk,
+    /// Its certificate.
+    pub certificate: Certificate,
+    /// The data plane of overlay networks; `None` without the overlay driver.
+    pub dataplane: Option<DataplaneStatus>,
+    /// The encryption of container traffic.
+    pub encryption: Option<EncryptionView>,
+    /// The container engine of this host, if this node serves one.
+    pub docker: Option<DockerEngine>,
+    /// Other faults that this node has found.
+    pub faults: Faults,
 }

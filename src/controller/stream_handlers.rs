@@ -6,23 +6,18 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use weft_core::{model::NodeId, wire::codec};
-use weft_raft::{self as raft, RaftTransport, TransportError};
+use weft_raft as raft;
+use weft_raft::{RaftTransport, TransportError};
 use weft_transport::{
     Handle,
     streams::{CallRejection, Caller, Dialer, Handler, Service, StreamError},
 };
 
 use super::{
-    Controller, ControllerError, TrustServices, cluster::requests::MemberRequest, relay::Relay,
+    Controller, ControllerError, TrustServices,
+    cluster::{forward::Forwarder, requests::MemberRequest},
 };
-
-/// Answer to every request of a removed node. Nodes compare this text, so it must not change.
-const REMOVED: &str = "the node was removed from the cluster";
-
-/// Returns whether a node rejected the request because this node was removed from the cluster.
-pub fn is_removal_error(error: &StreamError) -> bool {
-    matches!(error, StreamError::Refused(CallRejection(why)) if why == REMOVED)
-}
+use crate::cluster::error::{REMOVED, is_removal_error};
 
 impl Handler for Controller {
     fn call(
@@ -110,9 +105,9 @@ impl Controller {
                 let known = self.restores.answer(node, received).await;
                 codec::encode(&keys.voter_answer(known).await)
             }
-            MemberRequest::Relay(request) => {
-                let relay = Relay::new(&self.parts.handle, &self.parts.dialer);
-                return Box::pin(relay.forward(request)).await;
+            MemberRequest::Forward(request) => {
+                let forwarder = Forwarder::new(&self.parts.handle, &self.parts.dialer);
+                return Box::pin(forwarder.forward(request)).await;
             }
             MemberRequest::TransferAddress(query) => {
                 let reply = self.engine.answer_addresses(from, query).await;
@@ -172,7 +167,7 @@ impl Controller {
 #[derive(Clone, Debug)]
 pub struct RaftStreams {
     handle: Handle,
-    relay: Relay,
+    forwarder: Forwarder,
     removed: CancellationToken,
 }
 
@@ -180,7 +175,7 @@ impl RaftStreams {
     /// Creates a transport. Both arguments must belong to the same node.
     pub fn new(handle: Handle, dialer: Dialer) -> Self {
         Self {
-            relay: Relay::new(&handle, &dialer),
+            forwarder: Forwarder::new(&handle, &dialer),
             handle,
             removed: CancellationToken::new(),
         }
@@ -207,7 +202,7 @@ impl RaftTransport for RaftStreams {
         Box::pin(async move {
             let addr = self.handle.address(to).await.ok().flatten();
             let addr = addr.ok_or(TransportError::NoAddress(to))?;
-            let call = self.relay.call((to, addr), service, request, deadline);
+            let call = self.forwarder.call((to, addr), service, request, deadline);
             call.await.map_err(|error| {
                 if is_removal_error(&error) {
                     self.removed.cancel();

@@ -7,18 +7,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
     model::{
-        ClusterId, DnsName, EndpointId, EndpointRecord, Labels, Mac, Name, NetworkId,
-        NetworkRecord, NodeId, Prefix, TableName,
+        DnsName, EndpointId, EndpointRecord, Labels, Mac, Name, NetworkId, NetworkRecord, NodeId,
+        Prefix, TableName,
     },
-    netdb::{EntryView, SyncState},
+    netdb::SyncState,
 };
-use weft_driver::{
-    DataplaneView, Decoded, EncryptionView, InterfaceName, Route, SandboxPlace, Scope,
-};
-use weft_raft::RaftStatus;
-use weft_transport::NodeStatus;
+use weft_driver::{EncryptionView, InterfaceName, Route, SandboxPlace, Scope};
+use weft_transport::TransitionView;
 
-use super::{Applied, Certificate, DataplaneStatus, Disk, DockerEngine, Faults};
+use crate::status::StatusView;
 
 /// `POST /v1/networks`: the network to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -251,41 +248,6 @@ pub struct TableSummary {
     pub entries: u64,
 }
 
-/// Summary of a node's state.
-#[derive(Clone, Debug)]
-pub struct StatusView {
-    /// The node.
-    pub node: NodeId,
-    /// Its name.
-    pub name: Name,
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The version of the program.
-    pub version: &'static str,
-    /// The leader, as far as this node knows.
-    pub leader: Option<NodeId>,
-    /// This node's Raft state.
-    pub raft: RaftStatus,
-    /// Counters, members and queues.
-    pub runtime: NodeStatus,
-    /// The networks and their state on this node.
-    pub networks: BTreeMap<NetworkId, Setup>,
-    /// Number of endpoints of this node.
-    pub endpoints: usize,
-    /// The disk with the data file.
-    pub disk: Disk,
-    /// Its certificate.
-    pub certificate: Certificate,
-    /// The data plane of overlay networks; `None` without the overlay driver.
-    pub dataplane: Option<DataplaneStatus>,
-    /// The encryption of container traffic.
-    pub encryption: Option<EncryptionView>,
-    /// The container engine of this host, if this node serves one.
-    pub docker: Option<DockerEngine>,
-    /// Other faults that this node has found.
-    pub faults: Faults,
-}
-
 impl StatusView {
     /// Returns the leader, unless it is down. Only voters detect missing heartbeats; other nodes keep the last leader until a new one
     /// is elected.
@@ -333,7 +295,7 @@ pub struct NamedMember {
     /// Whether it is a voter, as far as this node knows.
     pub is_voter: bool,
     /// Its last state change.
-    pub last: Option<super::NamedTransition>,
+    pub last: Option<NamedTransition>,
     /// Its stale entries, if its daemon is away and its endpoints answer.
     pub away: Option<weft_core::stale::AwayMember>,
 }
@@ -392,26 +354,27 @@ pub struct DriverInfo {
     pub state: serde_json::Value,
 }
 
-/// An endpoint with details from all sources.
+/// A state change of a member, with node names.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EndpointDetailView {
-    /// The endpoint.
-    pub view: EndpointView,
-    /// The driver of its network.
-    pub driver: Name,
-    /// Its table entries, as seen by this node.
-    pub entries: Vec<EntryDetail>,
-    /// Members that may not have applied this node's changes; `None` for an endpoint of another node.
-    pub applied: Option<Applied>,
-    /// Its desired and actual kernel state on this node; `None` if the driver does not report it.
-    pub dataplane: Option<(NetworkRecord, DataplaneView)>,
+pub struct NamedTransition {
+    /// The change, its time and its cause.
+    pub view: TransitionView,
+    /// The member's name, if known.
+    pub name: Option<Name>,
+    /// The node that reported or detected the change.
+    pub by: Option<NodeId>,
+    /// The name of that node.
+    pub by_name: Option<Name>,
 }
 
-/// A table entry with the driver's description.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EntryDetail {
-    /// The entry.
-    pub entry: EntryView,
-    /// The decoded content; `None` if the driver does not decode it.
-    pub explained: Option<Decoded>,
+/// `PATCH /v1/networks/{network}`: changes of options. Other options keep their values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateNetwork {
+    /// Options to add or replace.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
+    /// Names of options to remove, so that their defaults apply.
+    #[serde(default)]
+    pub remove_options: Vec<String>,
 }

@@ -7,7 +7,6 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, future::Future, net::IpAddr, time::Duration};
 
-use bincode::{Decode, Encode};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 use weft_core::{
@@ -26,7 +25,9 @@ use weft_transport::{
 };
 
 use crate::{
-    AddressLeases, ControllerError, addresses::APPLIED_WITHIN, cluster::requests::MemberRequest,
+    AddressLeases, ControllerError,
+    addresses::APPLIED_WITHIN,
+    cluster::requests::{AddressQuery, MemberRequest},
     context::lookups::has_address,
 };
 
@@ -42,13 +43,6 @@ const LOCK_WITHIN: Duration = Duration::from_secs(2);
 const TRANSFER_VERSION: u8 = 5;
 /// Pause before a request is repeated.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
-
-/// A request to a node for an address of its leases.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct AddressQuery {
-    pub(crate) network: NetworkId,
-    pub(crate) wanted: WantedAddress,
-}
 
 impl AddressLeases {
     /// Executes an operation that needs addresses of a network. If other nodes have leased all free addresses, requests one from them

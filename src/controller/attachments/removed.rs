@@ -12,7 +12,9 @@ use weft_driver::RegistryError;
 use weft_store::{NetworkIntent, Store};
 use weft_transport::Stopped;
 
-use crate::{ControllerError, NetworkAttachments, bench::coordinator_of, error::ignore_refusal};
+use crate::{
+    ControllerError, NetworkAttachments, cluster::bench::coordinator_of, error::ignore_refusal,
+};
 
 /// Interval of the check. It is long enough for existing networks to be synced before.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);

@@ -10,9 +10,8 @@ use weft_core::{
 use weft_transport::MemberView;
 
 use super::{
-    BENCH_CAPABILITY, BENCH_MAX, BenchError, BenchJob, BenchKind, BenchPlan, BenchReply,
-    BenchRequest, BenchRun, Benchmarks, DetailedBenchRun, LEADERLESS_BENCH_CAPABILITY, SkippedNode,
-    micros,
+    BENCH_CAPABILITY, BENCH_MAX, BenchError, BenchReply, BenchRun, Benchmarks, DetailedBenchRun,
+    LEADERLESS_BENCH_CAPABILITY, SkippedNode, micros,
     network::DOWN_FOR,
     offsets::{OffsetBounds, RemoteClock},
     recorder::{PAUSE, Recording, start_entry},
@@ -20,7 +19,11 @@ use super::{
 };
 use crate::{
     ControllerError,
-    cluster::{AskError, RequestLoad, answer_by, ask_all, requests::MemberRequest},
+    cluster::{
+        AskError, RequestLoad, answer_by, ask_all,
+        bench::{BenchJob, BenchKind, BenchPlan, BenchRequest},
+        requests::MemberRequest,
+    },
     context::entropy,
 };
 

@@ -14,10 +14,10 @@ use weft_core::{
 use weft_transport::{PutError, Stopped};
 
 use super::{
-    BENCH_MAX, BENCH_NETWORK, BenchError, BenchReply, Benchmarks,
+    BENCH_MAX, BenchError, BenchReply, Benchmarks,
     network::{CHECK_EVERY, DOWN_FOR},
 };
-use crate::{ControllerError, context::entropy};
+use crate::{ControllerError, cluster::bench::BENCH_NETWORK, context::entropy};
 
 /// The ids of these networks. The leader counts its ids from 1.
 const IDS: std::ops::RangeFrom<u32> = 0xff00_0000..;

@@ -23,23 +23,10 @@ use std::{sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use tokio::sync::{Mutex, Semaphore, watch};
-
-pub use self::{
-    network::BENCH_NETWORK,
-    plan::{BenchKind, BenchPlan},
-    results::{
-        BenchDetails, BenchEvent, BenchNode, BenchRun, BenchSeries, DetailedBenchRun, SkippedNode,
-    },
-};
-
-use weft_core::{
-    model::{EndpointId, NetworkId, NodeId, UnixMillis},
-    netdb::Delivery,
-};
+use weft_core::{model::UnixMillis, netdb::Delivery};
 use weft_raft::Raft;
 use weft_transport::{Handle, streams::Dialer};
 
-pub(crate) use self::network::coordinator_of;
 use self::{
     leaderless::LeaderlessNetwork,
     recorder::{Recorder, Recording},
@@ -47,6 +34,11 @@ use self::{
 use super::{
     Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
     NetworkTables, Networks, cluster::ClusterClient,
+};
+use crate::cluster::bench::BenchRequest;
+
+pub use self::results::{
+    BenchDetails, BenchEvent, BenchNode, BenchRun, BenchSeries, DetailedBenchRun, SkippedNode,
 };
 
 /// The capability of nodes that take part in benchmarks.
@@ -73,26 +65,6 @@ pub enum BenchError {
     Controller(#[from] ControllerError),
 }
 
-/// Request of the coordinator to a node. The answer is a [`BenchReply`]. Each can be repeated.
-#[derive(Clone, Encode, Decode)]
-pub(crate) enum BenchRequest {
-    /// Starts to record, once at least `attached` nodes are attached to the network.
-    Record { job: BenchJob, attached: u32 },
-    /// Requests the time.
-    Time(NetworkId),
-    /// Requests the recording. The node waits a moment for it to become complete.
-    Collect(NetworkId),
-    /// Attaches to a network without a record. Release 0.3.0 rejects this and the following requests.
-    Attach {
-        network: NetworkId,
-        coordinator: NodeId,
-    },
-    /// Detaches from such a network.
-    Detach(NetworkId),
-    /// As `Collect`, with the mechanism by which each entry has arrived.
-    CollectWithDeliveries(NetworkId),
-}
-
 /// Answer to a [`BenchRequest`].
 #[derive(Encode, Decode)]
 pub(crate) enum BenchReply {
@@ -108,15 +80,6 @@ pub(crate) enum BenchReply {
     Recorded(Recording),
     /// The same, and for each change how it has arrived.
     RecordedWithDeliveries(Recording, Vec<Option<Delivery>>),
-}
-
-/// What each node knows about a run.
-#[derive(Clone, Encode, Decode)]
-pub(crate) struct BenchJob {
-    network: NetworkId,
-    plan: BenchPlan,
-    /// The ids of the endpoints that join and leave.
-    endpoints: Vec<EndpointId>,
 }
 
 /// Runs benchmarks, and takes part in those of other nodes.

@@ -12,13 +12,13 @@ use weft_core::{
 use weft_driver::NULL_IPAM;
 use weft_transport::Stopped;
 
-use super::{BENCH_MAX, BenchError, BenchKind, BenchPlan, Benchmarks};
-use crate::{ControllerError, CreateIpam, CreateNetwork, SubnetRequest, context::propose};
+use super::{BENCH_MAX, BenchError, Benchmarks};
+use crate::{
+    ControllerError, CreateIpam, CreateNetwork, SubnetRequest,
+    cluster::bench::{BENCH_NETWORK, BenchKind, BenchPlan, COORDINATOR_OPTION, coordinator_of},
+    context::propose,
+};
 
-/// The name of the network that exists during a benchmark.
-pub const BENCH_NETWORK: &str = "weft-bench";
-/// The option of that network with the id of the coordinator. Drivers ignore options with a dot.
-const COORDINATOR_OPTION: &str = "weft.bench";
 /// How long the creation is retried without a leader.
 const CREATE_WITHIN: Duration = Duration::from_secs(40);
 /// How long this node waits until it has removed the network itself.
@@ -31,13 +31,6 @@ pub(super) const DOWN_FOR: Duration = Duration::from_secs(5);
 const ADDRESSES_PER_NODE: u32 = 16;
 /// Number of addresses in a subnet of the built-in default pools.
 const DEFAULT_SUBNET: u32 = 256;
-
-/// Returns the coordinator, if this is the network of a benchmark.
-pub(crate) fn coordinator_of(network: &NetworkRecord) -> Option<NodeId> {
-    let option = network.options.get(COORDINATOR_OPTION);
-    let option = option.filter(|_| network.name.as_str() == BENCH_NETWORK);
-    option?.parse().ok()
-}
 
 impl Benchmarks {
     /// Creates the network for a plan. Replaces the network of an earlier run of this node.

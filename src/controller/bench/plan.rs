@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use bincode::{Decode, Encode};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use weft_core::model::Value;
 
 use super::BenchError;
+use crate::cluster::bench::{BenchKind, BenchPlan};
 
 /// Limits that protect a cluster in production. A plan that exceeds one is rejected.
 const SECONDS_MAX: u64 = 60;
@@ -15,36 +13,6 @@ const BYTES_PER_SECOND_MAX: u64 = 1 << 20;
 const BYTES_MAX: u64 = 16 << 20;
 /// Limit of the arrival times of all nodes together.
 const ARRIVALS_MAX: usize = 1_000_000;
-
-/// What a benchmark measures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Encode, Decode)]
-#[serde(rename_all = "snake_case")]
-pub enum BenchKind {
-    /// The time from the write of an entry until other nodes have it.
-    Convergence,
-    /// The time from the join or leave of an endpoint until its entry, route and name have changed on other nodes.
-    Endpoints,
-}
-
-/// `POST /v1/bench`: the benchmark to run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Encode, Decode)]
-#[serde(deny_unknown_fields)]
-pub struct BenchPlan {
-    /// What it measures.
-    pub kind: BenchKind,
-    /// Number of entries or endpoints.
-    pub count: u32,
-    /// Changes per second, of all writers together.
-    pub rate: u32,
-    /// Bytes in the value of an entry. Endpoints ignore it.
-    #[serde(default)]
-    pub size: u32,
-    /// Whether all nodes write in turn. Otherwise only this node writes.
-    #[serde(default)]
-    pub all_nodes: bool,
-    /// How long the last change may take, in milliseconds.
-    pub timeout_ms: u32,
-}
 
 impl BenchPlan {
     /// Returns an error if the plan exceeds a limit in a cluster of this size.

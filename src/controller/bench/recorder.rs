@@ -22,10 +22,11 @@ use weft_core::{
 use weft_dns::{NameChange, NameFollower};
 use weft_transport::{Stopped, WatcherEvent};
 
-use super::{
-    BenchError, BenchJob, BenchKind, BenchReply, Benchmarks, micros, network::coordinator_of,
+use super::{BenchError, BenchReply, Benchmarks, micros};
+use crate::{
+    ControllerError, EndpointRequest, Setup,
+    cluster::bench::{BENCH_NETWORK, BenchJob, BenchKind, coordinator_of},
 };
-use crate::{ControllerError, EndpointRequest, Setup};
 
 /// The table with the measured entries. Their keys are numbers.
 const ENTRIES_TABLE: &str = "bench";
@@ -123,7 +124,7 @@ impl Benchmarks {
             // A node installs routes only in networks in which it has an endpoint.
             let name = format!("node-{}", self.context.node());
             self.create_endpoint(network, &name, None).await?;
-            self.endpoints.join(super::BENCH_NETWORK, &name).await?;
+            self.endpoints.join(BENCH_NETWORK, &name).await?;
         }
         if job.plan.kind == BenchKind::Convergence {
             let table = TableName::new(ENTRIES_TABLE).map_err(ControllerError::from)?;
@@ -332,10 +333,10 @@ impl RecorderTask {
                         handle.put_entry(network, entry).await.map_err(Into::into)
                     }
                     (BenchKind::Endpoints, 0) => {
-                        endpoints.join(super::BENCH_NETWORK, &name).await.map(drop)
+                        endpoints.join(BENCH_NETWORK, &name).await.map(drop)
                     }
                     (BenchKind::Endpoints, _) => {
-                        endpoints.leave(super::BENCH_NETWORK, &name).await.map(drop)
+                        endpoints.leave(BENCH_NETWORK, &name).await.map(drop)
                     }
                 };
                 written

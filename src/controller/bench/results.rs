@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{model::Name, netdb::Delivery};
 
-use super::{BenchPlan, offsets::RemoteClock, recorder::Recording};
-use crate::status::VERSION;
+use super::{offsets::RemoteClock, recorder::Recording};
+use crate::{cluster::bench::BenchPlan, context::VERSION};
 
 /// The result of `POST /v1/bench`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

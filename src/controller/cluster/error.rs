@@ -3,6 +3,9 @@
 use weft_core::wire::codec::CodecError;
 use weft_transport::streams::{CallRejection, StreamError};
 
+/// Answer to every request of a removed node. Nodes compare this text, so it must not change.
+pub(crate) const REMOVED: &str = "the node was removed from the cluster";
+
 /// Why a node has not given the expected answer. The text continues a sentence about the node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
@@ -48,4 +51,9 @@ impl From<StreamError> for AskError {
             Self::Call(error)
         }
     }
+}
+
+/// Returns whether a node rejected the request because this node was removed from the cluster.
+pub fn is_removal_error(error: &StreamError) -> bool {
+    matches!(error, StreamError::Refused(CallRejection(why)) if why == REMOVED)
 }

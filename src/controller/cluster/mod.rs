@@ -5,7 +5,9 @@
 //!
 //! **Invariant:** the result has every node that was to be asked. The caller decides what a missing answer means for its operation.
 
-mod error;
+pub(super) mod bench;
+pub(super) mod error;
+pub(super) mod forward;
 pub(super) mod requests;
 
 #[cfg(test)]

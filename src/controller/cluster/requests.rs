@@ -1,20 +1,18 @@
 //! Requests between members on [`Service::Keys`](weft_transport::streams::Service::Keys), and the answers of voters.
 
-use std::net::SocketAddr;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use bincode::{Decode, Encode};
 use weft_core::{
-    allocator::ReceivedLog,
-    model::{NetworkId, NodeId},
+    allocator::{ReceivedLog, WantedAddress},
+    model::{Name, NetworkId, NodeId, Port, ServiceRecord, ServiceSpec},
 };
+use weft_driver::Options;
 
-use crate::{
-    addresses::transfers::AddressQuery,
-    bench::BenchRequest,
-    networks::update::OptionsQuery,
-    relay::RelayedRequest,
-    services::{EffectQuery, PortQuery},
-};
+use super::bench::BenchRequest;
 
 /// Request of a member to another one.
 #[derive(Encode, Decode)]
@@ -45,7 +43,7 @@ pub(crate) enum MemberRequest {
     /// [`StateComparison`](weft_core::allocator::StateComparison).
     Compare(NodeId, ReceivedLog),
     /// Asks the member to forward a request. The answer is that of its recipient.
-    Relay(RelayedRequest),
+    Forward(ForwardedRequest),
     /// Asks whether a change of services or hosts is in effect on the member. The answer is a `Result<(), String>`.
     Effect(EffectQuery),
     /// A question of a diagnosis. It and its answer are JSON.
@@ -66,4 +64,56 @@ pub(crate) enum VoterReply<T> {
     Ask(NodeId, SocketAddr),
     /// The node is no voter, and knows no leader.
     Unknown,
+}
+
+/// A request that a member forwards.
+#[derive(Encode, Decode)]
+pub(crate) struct ForwardedRequest {
+    pub(crate) to: NodeId,
+    pub(crate) service: u8,
+    pub(crate) request: Vec<u8>,
+}
+
+/// A request to a node for an address of its leases.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) struct AddressQuery {
+    pub(crate) network: NetworkId,
+    pub(crate) wanted: WantedAddress,
+}
+
+/// Asks a node whether these options of a network are in effect.
+#[derive(Clone, Encode, Decode)]
+pub(crate) struct OptionsQuery {
+    pub(crate) network: NetworkId,
+    pub(crate) driver: Name,
+    pub(crate) options: Options,
+}
+
+/// A change that a node must apply before it answers.
+#[derive(Clone, Encode, Decode)]
+pub(crate) enum EffectQuery {
+    /// A service has this record; `None` after its removal.
+    Service((NetworkId, Name), Option<ServiceRecord>),
+    /// The option for the hosts of a network has this value.
+    Hosts(NetworkId, Option<String>),
+}
+
+/// Asks a node whether it can publish ports.
+#[derive(Clone, Encode, Decode)]
+pub(crate) struct PortQuery {
+    pub(crate) ports: BTreeSet<Port>,
+    /// The addresses of hosts; empty: all.
+    pub(crate) on: BTreeSet<IpAddr>,
+    /// Whether a user's command is the cause. Only then does the node try a port again that was in use.
+    pub(crate) is_command: bool,
+}
+
+impl PortQuery {
+    pub(crate) fn new(spec: &ServiceSpec, is_command: bool) -> Self {
+        Self {
+            ports: spec.publish.iter().map(|mapping| mapping.port).collect(),
+            on: spec.on.clone(),
+            is_command,
+        }
+    }
 }

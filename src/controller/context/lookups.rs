@@ -4,11 +4,13 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_core::{
     model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
+    overlay::is_encrypted,
     tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES, Row},
 };
 use weft_driver::Joined;
 use weft_store::StoredEndpoint;
 
+use super::OVERLAY;
 use crate::{Context, ControllerError, EndpointState, EndpointView, Sandbox};
 
 impl Context {
@@ -154,4 +156,9 @@ pub(super) fn select_network<'a>(
 
 pub(crate) fn has_address(record: &EndpointRecord, network: NetworkId, address: IpAddr) -> bool {
     record.network == network && record.addresses().any(|has| has.0.addr() == address)
+}
+
+/// Returns whether it is an overlay network without encryption.
+pub(crate) fn is_plain(network: &NetworkRecord) -> bool {
+    network.driver.as_str() == OVERLAY && !is_encrypted(&network.options)
 }

@@ -4,6 +4,7 @@ pub(super) mod barrier;
 mod disconnected;
 mod error_names;
 pub(super) mod faults;
+pub(super) mod host_guard;
 pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
@@ -36,6 +37,12 @@ use self::{
     readiness::TableReadiness, setup_state::SetupState,
 };
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
+
+/// The data plane of this driver is part of the node's status.
+pub(crate) const OVERLAY: &str = "overlay";
+
+/// The version of the program.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How long other operations wait for the setup of a network.
 const SETUP_DEADLINE: Duration = Duration::from_secs(5);

@@ -16,7 +16,7 @@ use super::observation::Observation;
 use crate::{
     Controller, ControllerError, NamedMember,
     cluster::{self, AskError, RequestLoad, requests::MemberRequest},
-    status::VERSION,
+    context::VERSION,
 };
 
 /// Time limit for an answer, which may need a measurement and an observation. Overload extends it.

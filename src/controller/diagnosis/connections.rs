@@ -29,7 +29,7 @@ use super::{
     probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
     sandboxes::{OwnSandbox, ProbeTarget, SERVED_FOR},
 };
-use crate::{Controller, ControllerError, Service, cluster::AskError, status::OVERLAY};
+use crate::{Controller, ControllerError, Service, cluster::AskError, context::OVERLAY};
 
 /// For each pair of the budget, the number of own containers with a checked interface and name.
 const CONTAINERS_PER_PAIR: usize = 4;

@@ -27,7 +27,7 @@ use super::{
     host::{HostCheckPurpose, OwnHost, tcp, udp},
     observation::{ObservedPlace, REPEAT_EVERY},
 };
-use crate::{Controller, ControllerError, networks::encryption, status::OVERLAY};
+use crate::{Controller, ControllerError, context::OVERLAY, networks::encryption};
 
 /// Time after which the process of WireGuard counts as hung.
 const WIREGUARD_WITHIN: Duration = Duration::from_secs(2);

@@ -40,6 +40,14 @@ use weft_driver::{DataplaneHealth, Registry};
 use weft_transport::{Handle, streams::Tls};
 
 use self::{arrivals::ArrivalRecorder, observation::OBSERVATIONS_MAX, sandboxes::ProbeServers};
+use crate::{
+    Dependencies,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
+    },
+};
+
 pub use self::{
     arrivals::ChangeSpread,
     changes::{ClusterChange, ClusterChanges},
@@ -51,11 +59,6 @@ pub use self::{
     firewall::run_program,
     host::{HostSetup, check_host},
     node::{engine_findings, kernel_finding},
-};
-use crate::{
-    Dependencies,
-    context::faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
-    status::OVERLAY,
 };
 
 /// The state of a node's diagnosis.

@@ -26,8 +26,8 @@ use super::{
     published::PublishedPort,
 };
 use crate::{
-    Controller, ControllerError, DataplaneReadiness, EngineView, StatusView,
-    status::{NodeInspection, OVERLAY},
+    Controller, ControllerError, DataplaneReadiness, EngineView, StatusView, context::OVERLAY,
+    status::NodeInspection,
 };
 
 /// Number of measured tunnels up to which each gets enough probes to show packet loss.

@@ -25,7 +25,7 @@ use super::{
     host_flows::HostFlow,
     rule_texts::{self, LegacyCounters},
 };
-use crate::{Controller, ControllerError, status::OVERLAY};
+use crate::{Controller, ControllerError, context::OVERLAY};
 
 /// Duration of a trace, and the interval at which the probe is repeated meanwhile.
 const WINDOW: Duration = Duration::from_millis(1_200);

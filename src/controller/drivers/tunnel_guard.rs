@@ -13,7 +13,7 @@ use weft_dataplane::{Dataplane, TunnelGuard};
 use weft_transport::{RowEvent, Stopped};
 
 use super::DriverReports;
-use crate::status::OVERLAY;
+use crate::context::OVERLAY;
 
 /// Interval of comparisons, because notifications of the kernel can be lost.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);

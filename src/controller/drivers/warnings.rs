@@ -15,8 +15,10 @@ use weft_transport::{Stopped, clock::next_tick};
 
 use crate::{
     Context, ControllerError, DriverReports, Networks,
-    context::faults::{FaultInputs, FaultSource, FoundFaults, log_fault},
-    status::OVERLAY,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults, log_fault},
+    },
 };
 
 const FIND_CAUSE: &str = "`weft doctor` looks for the cause";

@@ -27,7 +27,8 @@ use weft_store::{EngineNotes, StoredContainer, StoredEndpoint};
 use crate::{
     AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints, EngineEndpoint,
     EngineView, EntryPublisher, IpamDrivers, Networks, ReservedAddress,
-    addresses::{needs_leader, requests, transfers::AddressQuery, with_length},
+    addresses::{needs_leader, requests, with_length},
+    cluster::requests::AddressQuery,
     context::{
         entropy, local_store::LocalStore, lookups::has_address, network_locks::NetworkLocks,
     },

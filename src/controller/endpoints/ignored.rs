@@ -26,10 +26,10 @@ use super::properties::UpdateEndpoint;
 use crate::{
     ControllerError,
     context::{
+        OVERLAY,
         faults::{FaultInputs, FaultSource, FoundFaults},
         local_store::LocalStore,
     },
-    status::OVERLAY,
 };
 
 /// The label that transports an [`IgnoredInput`] as JSON. Daemons of earlier releases would reject another field in the request.

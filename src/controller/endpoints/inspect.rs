@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use weft_core::{model::TableEntry, netdb::EntryView, tables::ENDPOINTS};
-use weft_driver::Driver;
+use weft_core::{
+    model::{Name, NetworkRecord, TableEntry},
+    netdb::EntryView,
+    tables::ENDPOINTS,
+};
+use weft_driver::{DataplaneView, Decoded, Driver};
 use weft_store::StoredEndpoint;
 
 use super::{Endpoints, publish::entry_keys};
-use crate::{ControllerError, EndpointDetailView, EntryDetail};
+use crate::{Applied, ControllerError, EndpointView};
 
 /// Maximum number of table entries that a driver is asked to decode.
 const EXPLAINED_MAX: usize = 64;
@@ -93,7 +97,7 @@ impl Endpoints {
 }
 
 /// Asks a driver to decode an entry. Returns `None` if the driver cannot decode it or fails.
-async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<weft_driver::Decoded> {
+async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<Decoded> {
     let asked = TableEntry {
         table: entry.table.clone(),
         key: entry.key.clone(),
@@ -111,4 +115,28 @@ async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<weft_driver::
 fn is_of(stored: &StoredEndpoint, entry: &EntryView) -> bool {
     let place = (entry.network, entry.table.clone(), entry.key.clone());
     entry.ours && entry_keys(stored).contains(&place)
+}
+
+/// An endpoint with details from all sources.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EndpointDetailView {
+    /// The endpoint.
+    pub view: EndpointView,
+    /// The driver of its network.
+    pub driver: Name,
+    /// Its table entries, as seen by this node.
+    pub entries: Vec<EntryDetail>,
+    /// Members that may not have applied this node's changes; `None` for an endpoint of another node.
+    pub applied: Option<Applied>,
+    /// Its desired and actual kernel state on this node; `None` if the driver does not report it.
+    pub dataplane: Option<(NetworkRecord, DataplaneView)>,
+}
+
+/// A table entry with the driver's description.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EntryDetail {
+    /// The entry.
+    pub entry: EntryView,
+    /// The decoded content; `None` if the driver does not decode it.
+    pub explained: Option<Decoded>,
 }

@@ -3,9 +3,8 @@
 mod abandoned;
 mod duplicate_macs;
 pub(super) mod engine;
-pub(super) mod host_guard;
 pub(super) mod ignored;
-mod inspect;
+pub(super) mod inspect;
 mod missing_addresses;
 pub(super) mod names;
 pub(super) mod properties;
@@ -33,10 +32,11 @@ use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, Policies, SandboxRequest,
     context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
-    endpoints::{host_guard::HostGuard, names::with_aliases, sandboxes::remember_sandbox},
+    endpoints::{names::with_aliases, sandboxes::remember_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
     networks::{encryption::check_plain_join, mtu},
 };
+use crate::context::host_guard::HostGuard;
 
 /// Creates endpoints, and joins them to sandboxes.
 #[derive(Clone)]

@@ -16,8 +16,8 @@ use weft_transport::Stopped;
 
 use super::sandboxes::{is_sandbox_gone, remember_sandbox};
 use crate::{
-    Controller, ControllerError, EndpointView, Endpoints, context::local_store::LocalStore,
-    status::OVERLAY,
+    Controller, ControllerError, EndpointView, Endpoints,
+    context::{OVERLAY, local_store::LocalStore},
 };
 
 /// Time in which a runtime that removes the path of a sandbox also removes its endpoints.

@@ -17,27 +17,16 @@ use weft_core::{
     tables::{MEMBERS, NODES},
 };
 use weft_raft::Raft;
-use weft_transport::{self as runtime, Handle, MembershipView};
+use weft_transport as runtime;
+use weft_transport::{Handle, MembershipView};
 
 use super::{
     Context, ControllerError, Dependencies, NamedMember, context::local_store::LocalStore,
 };
+use crate::view::NamedTransition;
 
 /// Interval of the check while a request waits for the records of a member.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
-
-/// A state change of a member, with node names.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NamedTransition {
-    /// The change, its time and its cause.
-    pub view: runtime::TransitionView,
-    /// The member's name, if known.
-    pub name: Option<Name>,
-    /// The node that reported or detected the change.
-    pub by: Option<NodeId>,
-    /// The name of that node.
-    pub by_name: Option<Name>,
-}
 
 /// A member and its recorded state changes.
 #[derive(Clone, Debug)]

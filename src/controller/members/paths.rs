@@ -23,9 +23,9 @@ use crate::{
     context::{
         faults::{FaultInputs, FaultSource, FoundFaults},
         local_store::LocalStore,
+        lookups::is_plain,
         pending_removals::{FIRST_RETRY, remove_entry},
     },
-    networks::encryption::is_plain,
 };
 
 impl MemberDirectory {

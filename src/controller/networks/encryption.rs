@@ -16,9 +16,8 @@ use weft_transport::{Handle, Stopped};
 
 use crate::{
     Context, ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
-    context::{local_store::LocalStore, propose},
+    context::{OVERLAY, local_store::LocalStore, lookups::is_plain, propose},
     members::paths::expects_tunnels,
-    status::OVERLAY,
 };
 
 /// How long a node that has just started waits for the default of the cluster.
@@ -170,11 +169,6 @@ impl Networks {
         }
         Ok(())
     }
-}
-
-/// Returns whether it is an overlay network without encryption.
-pub(crate) fn is_plain(network: &NetworkRecord) -> bool {
-    network.driver.as_str() == OVERLAY && !is_encrypted(&network.options)
 }
 
 /// Refuses the first endpoint of this node in a plain overlay network if another one is beyond a NAT.

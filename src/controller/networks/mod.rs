@@ -36,10 +36,9 @@ use super::{
     SubnetRequest,
     cluster::ClusterClient,
     context::{local_store::LocalStore, propose},
-    endpoints::host_guard::HostGuard,
     ipam::{NetworkIpam, check_options},
-    status::OVERLAY,
 };
+use crate::context::{OVERLAY, host_guard::HostGuard};
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
 const SETUP_WAIT: Duration = Duration::from_secs(2);

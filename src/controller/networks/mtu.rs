@@ -14,8 +14,10 @@ use weft_transport::Handle;
 
 use crate::{
     Context, ControllerError,
-    context::faults::{FaultInputs, FaultSource, FoundFaults},
-    status::OVERLAY,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults},
+    },
 };
 
 /// Maximum number of texts about other nodes in the status.

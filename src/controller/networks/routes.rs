@@ -24,7 +24,7 @@ use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
 use weft_dns::has_guests;
 use weft_transport::{PutError, Stopped, clock::next_tick};
 
-use crate::{Networks, endpoints::host_guard::HostGuard};
+use crate::{Networks, context::host_guard::HostGuard};
 
 /// Interval at which the kernel's routes are read.
 const READ_EVERY: Duration = Duration::from_secs(10);

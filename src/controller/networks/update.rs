@@ -1,8 +1,7 @@
 //! Changes the options of a running network, and asks each live node whether the change is in effect.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -18,9 +17,13 @@ use weft_transport::MemberView;
 use super::Networks;
 use crate::{
     ControllerError, Setup,
-    cluster::{AskError, RequestLoad, requests::MemberRequest},
+    cluster::{
+        AskError, RequestLoad,
+        requests::{MemberRequest, OptionsQuery},
+    },
     context::propose,
     ipam::{check_options, for_driver},
+    view::UpdateNetwork,
 };
 
 /// The capability of nodes that pass changed options to plugins. On other nodes, the setup of the network would fail.
@@ -34,18 +37,6 @@ const ATTEMPTS: usize = 3;
 const APPLY_WITHIN: Duration = Duration::from_secs(10);
 /// Time limit for the answers of all nodes.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
-
-/// `PATCH /v1/networks/{network}`: changes of options. Other options keep their values.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct UpdateNetwork {
-    /// Options to add or replace.
-    #[serde(default)]
-    pub options: BTreeMap<String, String>,
-    /// Names of options to remove, so that their defaults apply.
-    #[serde(default)]
-    pub remove_options: Vec<String>,
-}
 
 /// The result of an update that the cluster has stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -65,14 +56,6 @@ pub struct OutdatedNode {
     pub name: Name,
     /// What has failed, and the remedy.
     pub reason: String,
-}
-
-/// Asks a node whether these options of a network are in effect.
-#[derive(Clone, Encode, Decode)]
-pub(crate) struct OptionsQuery {
-    network: NetworkId,
-    driver: Name,
-    options: Options,
 }
 
 impl UpdateNetwork {

@@ -16,8 +16,11 @@ use weft_core::{
     tables::{CONTAINER_LABELS, SERVICES},
 };
 
-use super::{EffectQuery, ServiceKey, Services, port_guard::PortQuery};
-use crate::{ControllerError, ServiceError};
+use super::{ServiceKey, Services};
+use crate::{
+    ControllerError, ServiceError,
+    cluster::requests::{EffectQuery, PortQuery},
+};
 
 /// Why a service does not have the requested properties.
 pub(super) enum DefineError {

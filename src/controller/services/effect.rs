@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bincode::{Decode, Encode};
 use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 use weft_core::{
@@ -11,14 +10,13 @@ use weft_core::{
 };
 use weft_transport::MemberView;
 
-use super::{
-    Services,
-    hosts::HostReport,
-    port_guard::{PortAnswer, PortQuery},
-};
+use super::{Services, hosts::HostReport, port_guard::PortAnswer};
 use crate::{
     ControllerError, OutdatedNode, ServiceError,
-    cluster::{AskError, RequestLoad, requests::MemberRequest},
+    cluster::{
+        AskError, RequestLoad,
+        requests::{EffectQuery, MemberRequest, PortQuery},
+    },
 };
 
 /// Time limit for a node to apply a change, and for its answer.
@@ -28,15 +26,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 const CHECK_EVERY: Duration = Duration::from_millis(5);
 /// How long it waits until the other nodes know the endpoint of its host.
 const KNOWN_WITHIN: Duration = Duration::from_secs(2);
-
-/// A change that a node must apply before it answers.
-#[derive(Clone, Encode, Decode)]
-pub(crate) enum EffectQuery {
-    /// A service has this record; `None` after its removal.
-    Service((NetworkId, Name), Option<ServiceRecord>),
-    /// The option for the hosts of a network has this value.
-    Hosts(NetworkId, Option<String>),
-}
 
 impl Services {
     /// Waits until the hosts that the options of a network select have joined it, and the others have left.

@@ -14,11 +14,8 @@ use weft_store::StoredEndpoint;
 use crate::{
     Context, ControllerError, EndpointNames, EndpointRequest, Endpoints, SandboxRequest,
     ServiceError,
-    context::local_store::LocalStore,
-    endpoints::{
-        host_guard::HostGuard,
-        properties::{record, set_record},
-    },
+    context::{host_guard::HostGuard, local_store::LocalStore},
+    endpoints::properties::{record, set_record},
     networks::routes::overlapping_route,
 };
 

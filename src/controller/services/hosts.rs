@@ -42,17 +42,19 @@ use super::{
     check_driver,
     define::retry_hint,
     host_endpoints::{HostEndpoints, gateways, host_namespace, is_connected},
-    port_guard::{PortAnswer, PortGuard, PortQuery, PortRefusal},
+    port_guard::{PortAnswer, PortGuard, PortRefusal},
     published::{PREPARED_WITHIN, PublishedPorts},
     until_synced,
 };
 use crate::{
     Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
-    context::{faults::FaultReporter, local_store::LocalStore},
-    endpoints::{
+    cluster::requests::PortQuery,
+    context::{
+        faults::FaultReporter,
         host_guard::{HostGuard, kernel_error},
-        properties::record,
+        local_store::LocalStore,
     },
+    endpoints::properties::record,
 };
 
 /// How long the connections of the published ports of release 0.3.0 continue after an upgrade.

@@ -26,13 +26,6 @@ use std::{
 };
 
 use tokio::{sync::watch, time::timeout};
-
-pub use self::labelled::BEFORE_LABEL_ERROR;
-pub use self::view::{
-    CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
-};
-use self::{balancers::Balancers, define::change_of, hosts::Hosts};
-pub(crate) use self::{effect::EffectQuery, port_guard::PortQuery};
 use weft_core::{
     allocator::{Action, AllocatorError, ServiceChange},
     model::{
@@ -51,14 +44,22 @@ use weft_ports::ProcessPlace;
 use weft_raft::Raft;
 use weft_transport::Handle;
 
+use self::{balancers::Balancers, define::change_of, hosts::Hosts};
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
     ServiceError, addresses,
     cluster::ClusterClient,
     context::{faults::FaultReporter, local_store::LocalStore, propose},
-    endpoints::host_guard::HostGuard,
     ipam::NetworkIpam,
-    status::OVERLAY,
+};
+use crate::{
+    cluster::requests::EffectQuery,
+    context::{OVERLAY, host_guard::HostGuard},
+};
+
+pub use self::labelled::BEFORE_LABEL_ERROR;
+pub use self::view::{
+    CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
 };
 
 /// How long a node waits for the entries of other nodes, before it replaces the kernel state of its previous run.

@@ -9,25 +9,14 @@ use std::{
     net::IpAddr,
 };
 
-use bincode::{Decode, Encode};
 use tokio::task::spawn_blocking;
 use weft_core::{
-    model::{NetworkRecord, Port, ServiceSpec},
+    model::{NetworkRecord, Port},
     services::ports::PortPolicy,
 };
 
 use super::port_users;
 use crate::{ControllerError, context::local_store::LocalStore};
-
-/// Asks a node whether it can publish ports.
-#[derive(Clone, Encode, Decode)]
-pub(crate) struct PortQuery {
-    pub(super) ports: BTreeSet<Port>,
-    /// The addresses of hosts; empty: all.
-    pub(super) on: BTreeSet<IpAddr>,
-    /// Whether a user's command is the cause. Only then does the node try a port again that was in use.
-    pub(super) is_command: bool,
-}
 
 /// The ports of a [`PortQuery`] that the setting of the node allows, or why it cannot open one of them.
 pub(crate) type PortAnswer = Result<BTreeSet<Port>, String>;
@@ -53,16 +42,6 @@ pub(super) struct PortGuard {
     used: BTreeMap<Port, String>,
     /// The same on disk; `None` until it was read.
     stored: Option<BTreeMap<Port, String>>,
-}
-
-impl PortQuery {
-    pub(super) fn new(spec: &ServiceSpec, is_command: bool) -> Self {
-        Self {
-            ports: spec.publish.iter().map(|mapping| mapping.port).collect(),
-            on: spec.on.clone(),
-            is_command,
-        }
-    }
 }
 
 impl PortRefusal {

@@ -56,7 +56,7 @@ impl Handler for Attacker {
             | MemberRequest::NetworkOptions(_)
             | MemberRequest::Bench(_)
             | MemberRequest::Compare(..)
-            | MemberRequest::Relay(_)
+            | MemberRequest::Forward(_)
             | MemberRequest::TransferAddress(_) => panic!("unexpected request"),
         };
         Box::pin(async { Ok(answer.into()) })

@@ -25,11 +25,11 @@ use crate::{
     Context, ControllerError, Dependencies,
     cluster::{
         AskError,
+        forward::Forwarder,
         requests::{MemberRequest, VoterReply},
     },
     context::local_store::LocalStore,
     is_removal_error,
-    relay::Relay,
 };
 
 /// Time limit for the answer of a member.
@@ -41,7 +41,7 @@ pub(crate) struct TrustClient {
     context: Context,
     handle: Handle,
     tls: Tls,
-    relay: Relay,
+    forwarder: Forwarder,
     store: LocalStore,
     /// Only one change of the credentials or the keyring at a time.
     adopting: Arc<tokio::sync::Mutex<()>>,
@@ -57,7 +57,7 @@ impl TrustClient {
             context: context.clone(),
             handle: parts.handle.clone(),
             tls: parts.tls.clone(),
-            relay: Relay::new(&parts.handle, &parts.dialer),
+            forwarder: Forwarder::new(&parts.handle, &parts.dialer),
             store: LocalStore::new(&parts.store),
             adopting: Arc::default(),
             superseded: watch::Sender::default(),
@@ -156,7 +156,9 @@ impl TrustClient {
         // Nodes before release 0.3.0 reject a comparison.
         let is_optional = matches!(request, MemberRequest::Compare(..));
         let request = codec::encode(request).into();
-        let call = self.relay.call(peer, Service::Keys, request, ANSWER_WITHIN);
+        let call = self
+            .forwarder
+            .call(peer, Service::Keys, request, ANSWER_WITHIN);
         let error = match call.await {
             Ok(answer) => return Ok(codec::decode(&answer)?),
             Err(error) => error,

@@ -5,7 +5,6 @@
 
 use std::{net::SocketAddr, pin::pin, time::Duration};
 
-use bincode::{Decode, Encode};
 use bytes::Bytes;
 use tokio::{
     sync::watch,
@@ -18,31 +17,23 @@ use weft_transport::{
     streams::{CallRejection, Dialer, Service, StreamError},
 };
 
-use super::cluster::requests::MemberRequest;
+use super::requests::{ForwardedRequest, MemberRequest};
 
 /// How long the direct request has before another member is asked. So the direct path is used again as soon as it works.
 const HEAD_START: Duration = Duration::from_millis(300);
 /// Time limit for the request of the forwarding member.
 const FORWARD_WITHIN: Duration = Duration::from_secs(10);
 
-/// A request that a member forwards.
-#[derive(Encode, Decode)]
-pub(crate) struct RelayedRequest {
-    to: NodeId,
-    service: u8,
-    request: Vec<u8>,
-}
-
 /// Sends requests directly, and after a failure also through another member.
 #[derive(Clone, Debug)]
-pub(crate) struct Relay {
+pub(crate) struct Forwarder {
     handle: Handle,
     dialer: Dialer,
     /// The node that did not answer the last direct request that could have been forwarded.
     unreachable: watch::Sender<Option<NodeId>>,
 }
 
-impl Relay {
+impl Forwarder {
     pub(crate) fn new(handle: &Handle, dialer: &Dialer) -> Self {
         Self {
             handle: handle.clone(),
@@ -77,25 +68,25 @@ impl Relay {
         if !was_unreachable {
             return direct.await;
         }
-        let mut relayed = pin!(timeout(deadline, async {
+        let mut forwarded = pin!(timeout(deadline, async {
             sleep(HEAD_START).await;
             Box::pin(self.through_member(to, service, &request, deadline)).await
         }));
         let mut direct = pin!(direct);
-        let (answer, relayed) = tokio::select! {
+        let (answer, forwarded) = tokio::select! {
             answer = &mut direct => match answer {
-                Err(error) if is_link_failure(&error) => (Err(error), relayed.await),
+                Err(error) if is_link_failure(&error) => (Err(error), forwarded.await),
                 answer => return answer,
             },
-            relayed = &mut relayed => match relayed {
+            forwarded = &mut forwarded => match forwarded {
                 Ok(Ok(answer)) => return Ok(answer),
                 failed => (direct.await, failed),
             },
         };
-        match (answer, relayed) {
+        match (answer, forwarded) {
             (Ok(answer), _) | (_, Ok(Ok(answer))) => Ok(answer),
-            (Err(error), Ok(Err(RelayFailure::NotSent))) => Err(error),
-            (Err(_), Ok(Err(RelayFailure::Unanswered)) | Err(_)) => {
+            (Err(error), Ok(Err(ForwardFailure::NotSent))) => Err(error),
+            (Err(_), Ok(Err(ForwardFailure::Unanswered)) | Err(_)) => {
                 Err(StreamError::Late { addr, deadline })
             }
         }
@@ -107,7 +98,7 @@ impl Relay {
         service: Service,
         request: &[u8],
         deadline: Duration,
-    ) -> Result<Bytes, RelayFailure> {
+    ) -> Result<Bytes, ForwardFailure> {
         // The other members show whether the node itself has failed.
         let mut members = self.handle.live_members().await.unwrap_or_default();
         let own = self.handle.own_state().await.map(|own| own.identity.node);
@@ -116,8 +107,8 @@ impl Relay {
         let chosen = usize::try_from(clock::seed())
             .unwrap_or(0)
             .checked_rem(members.len());
-        let (via, addr) = members[chosen.ok_or(RelayFailure::NotSent)?];
-        let request = MemberRequest::Relay(RelayedRequest {
+        let (via, addr) = members[chosen.ok_or(ForwardFailure::NotSent)?];
+        let request = MemberRequest::Forward(ForwardedRequest {
             to,
             service: service as u8,
             request: request.to_vec(),
@@ -130,17 +121,20 @@ impl Relay {
             let is_refused =
                 matches!(&error, StreamError::Refused(CallRejection(why)) if why != UNANSWERED);
             match is_refused || is_unsent(&error) {
-                true => RelayFailure::NotSent,
-                false => RelayFailure::Unanswered,
+                true => ForwardFailure::NotSent,
+                false => ForwardFailure::Unanswered,
             }
         })
     }
 
     /// Sends the request of another member, and returns the answer.
-    pub(crate) async fn forward(&self, relayed: RelayedRequest) -> Result<Bytes, CallRejection> {
-        let RelayedRequest { to, request, .. } = relayed;
+    pub(crate) async fn forward(
+        &self,
+        forwarded: ForwardedRequest,
+    ) -> Result<Bytes, CallRejection> {
+        let ForwardedRequest { to, request, .. } = forwarded;
         let mut services = Service::ALL.into_iter();
-        let service = services.find(|service| *service as u8 == relayed.service);
+        let service = services.find(|service| *service as u8 == forwarded.service);
         let service = service.filter(|service| may_forward(*service, &request));
         let addr = self.handle.address(to).await.ok().flatten();
         let Some((service, addr)) = service.zip(addr) else {
@@ -160,7 +154,7 @@ impl Relay {
 /// Answer of a member that has forwarded a request without a result. Nodes compare this text, so it must not change.
 const UNANSWERED: &str = "the forwarded request was not answered";
 
-enum RelayFailure {
+enum ForwardFailure {
     NotSent,
     /// The request may have been executed.
     Unanswered,

@@ -24,7 +24,7 @@ impl HostGuard {
     /// Adds the rules of an interface, if the sandbox is the host. They are not replaced until the result is dropped.
     ///
     /// Only a member needs nftables, and has closed ports: `endpoint join --netns` works as in earlier releases.
-    pub(super) async fn protect(
+    pub(crate) async fn protect(
         &self,
         sandbox: &SandboxPlace,
         joined: &Joined,
