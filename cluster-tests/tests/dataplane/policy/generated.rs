@@ -11,7 +11,11 @@ use futures_util::future::try_join_all;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::Value;
 
-use super::{Container, PORTS, TCP, UDP, reaches};
+use super::{
+    Container, PORTS, TCP, UDP,
+    denied_traffic::{DENIED_PORT, DeniedTraffic},
+    reaches,
+};
 use crate::{
     WEFT,
     servers::{addresses, create_network, set_labels, weft},
@@ -46,6 +50,7 @@ struct PolicyLab {
     containers: BTreeMap<String, Modelled>,
     service: Vec<IpAddr>,
     started: usize,
+    denied: DeniedTraffic,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,8 +68,11 @@ async fn run(seed: u64) -> anyhow::Result<()> {
     let mut lab = PolicyLab::start(seed).await?;
     lab.until_as_modelled("start").await?;
     for round in 0..10 {
+        lab.send_denied()?;
         let change = lab.change(round).await?;
         lab.until_as_modelled(&change).await?;
+        let leaks = lab.take_leaks().await?;
+        ensure!(leaks.is_empty(), "open during {change}: {leaks:?}");
     }
     lab.cluster.end().await
 }
@@ -97,6 +105,7 @@ impl PolicyLab {
             containers: BTreeMap::new(),
             service: Vec::new(),
             started: 0,
+            denied: DeniedTraffic::default(),
         };
         lab.add(BACKEND.to_owned(), seed as usize / 2 % NODES)
             .await?;
@@ -182,11 +191,45 @@ impl PolicyLab {
                 let passing = ["open", "audit"][self.rng.random_range(0..2)];
                 self.set_options(passing).await?;
                 self.until_as_modelled(passing).await?;
+                // The control: without the policy, these datagrams arrive.
+                let has_denied = self.denied_pairs().next().is_some();
+                ensure!(self.take_leaks().await?.is_empty() != has_denied);
                 self.of_network = self.random_rules(1);
                 self.set_options("enforce").await?;
+                self.send_denied()?;
                 Ok(format!("enforce after {passing}"))
             }
         }
+    }
+
+    /// Returns the clients and servers without a permission for [`DENIED_PORT`].
+    fn denied_pairs(&self) -> impl Iterator<Item = (&String, &String)> {
+        let names = || self.containers.keys();
+        let pairs = names().flat_map(move |client| names().map(move |server| (client, server)));
+        pairs.filter(|&(client, server)| {
+            client != server && !self.permits(&(client.clone(), server.clone(), UDP, DENIED_PORT))
+        })
+    }
+
+    fn send_denied(&mut self) -> anyhow::Result<()> {
+        let mut traffic = DeniedTraffic::default();
+        for (name, server) in &self.containers {
+            let pairs = self.denied_pairs().filter(|(_, to)| *to == name);
+            let clients = pairs.map(|(client, _)| (client, &self.containers[client].container));
+            traffic.add(name, &server.container, &Vec::from_iter(clients))?;
+        }
+        self.denied = traffic;
+        Ok(())
+    }
+
+    /// Returns the pairs whose datagrams have arrived, without those that the last change has permitted.
+    async fn take_leaks(&mut self) -> anyhow::Result<BTreeSet<(String, String)>> {
+        let mut leaks = BTreeSet::from_iter(std::mem::take(&mut self.denied).end().await?);
+        leaks.retain(|(client, server)| {
+            !self.containers.contains_key(server)
+                || !self.permits(&(client.clone(), server.clone(), UDP, DENIED_PORT))
+        });
+        Ok(leaks)
     }
 
     async fn set_options(&mut self, mode: &'static str) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 
 mod closed;
 mod commands;
+mod denied_traffic;
 mod generated;
 
 use std::{net::IpAddr, time::Duration};
