@@ -17,9 +17,11 @@ mod diagnosis;
 mod drivers;
 mod endpoints;
 mod error;
+mod feature;
 mod ipam;
 mod members;
 mod networks;
+mod operations;
 mod policy;
 mod restores;
 mod run;
@@ -52,6 +54,7 @@ use self::{
         host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks,
         pending_removals::PendingRemovals,
     },
+    feature::{NetworkFeature, NetworkFeatures},
     ipam::IpamDrivers,
     networks::allocation::NetworkAllocators,
     restores::Restores,
@@ -200,6 +203,8 @@ pub struct Controller {
     pub attachments: NetworkAttachments,
     /// Services, and this host as a member of networks.
     pub services: Services,
+    features: NetworkFeatures,
+    _registered: Arc<[Arc<dyn NetworkFeature>]>,
     /// The policies of networks.
     #[doc(hidden)]
     pub policies: Arc<Policies>,
@@ -224,13 +229,14 @@ impl Controller {
         let (locks, removals) = (Arc::default(), Arc::<PendingRemovals>::default());
         let context = Context::new(&parts, removals.clone());
         let sandbox_dns = SandboxDns::default();
-        let publisher = EntryPublisher::new(&parts, &locks, &removals, &sandbox_dns);
+        let publisher =
+            EntryPublisher::new(&parts, context.monitor(), &locks, &removals, &sandbox_dns);
         let cluster = Arc::new(cluster::ClusterClient::new(&parts, &context));
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
         let host_guard = HostGuard::default();
-        let policies = Policies::new(&parts, &context, &members);
+        let features = NetworkFeatures::default();
         let networks = Networks::new(
             &parts,
             &context,
@@ -238,7 +244,7 @@ impl Controller {
             &ipam,
             &allocators,
             &host_guard,
-            &policies,
+            &features,
         );
         let addresses = AddressLeases::new(&parts, &context, &locks, &members);
         let endpoints = Endpoints::new(
@@ -250,7 +256,7 @@ impl Controller {
             &addresses,
             &sandbox_dns,
             &host_guard,
-            &policies,
+            &features,
         );
         let tables = NetworkTables::new(&parts, &context, &locks, &removals);
         let reachability = PeerReachability::new(&parts, &context);
@@ -267,7 +273,7 @@ impl Controller {
             &endpoints,
             &networks,
             &tables,
-            &policies,
+            &features,
         );
         let services = Services::new(
             &parts,
@@ -278,6 +284,10 @@ impl Controller {
             &host_guard,
             attachments.feed_positions(),
         );
+        let policies = Policies::new(&parts, &context, &members);
+        let registered: [Arc<dyn NetworkFeature>; _] =
+            [Arc::new(services.clone()), policies.clone()];
+        features.register(&registered);
         let drivers = DriverReports::new(&parts, &context, &networks);
         let bench = Benchmarks::new(
             &parts,
@@ -297,7 +307,7 @@ impl Controller {
             &addresses,
             &endpoints,
             &attachments,
-            &policies,
+            &features,
         );
         let diagnosis = diagnosis::DiagnosisState::new(&parts, &sandbox_dns);
         let diagnosis = context.faults().register(diagnosis);
@@ -313,6 +323,8 @@ impl Controller {
             engine,
             attachments,
             services,
+            features,
+            _registered: registered.into(),
             policies,
             drivers,
             publisher,

@@ -32,17 +32,21 @@ impl Controller {
         updates: mpsc::Receiver<ClusterLogUpdate>,
         shutdown: CancellationToken,
     ) -> Result<(), ControllerError> {
+        let monitor = self.context.monitor();
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().forward_cluster_log(updates).boxed());
-        tasks.spawn(self.attachments.clone().feed_cluster_tables().boxed());
-        tasks.spawn(self.members.clone().follow_former_records().boxed());
-        // The comparison with the leader's state needs these.
-        tasks.extend([
+        let early = [
+            self.clone().forward_cluster_log(updates).boxed(),
+            self.attachments.clone().feed_cluster_tables().boxed(),
+            self.members.clone().follow_former_records().boxed(),
+            // The comparison with the leader's state needs these.
             self.members.clone().follow_leader().boxed(),
             self.trust.removal.clone().follow_removed().boxed(),
             self.trust.keys.clone().ask_for_keys().boxed(),
             Restores::clone(&self.restores).run().boxed(),
-        ]);
+        ];
+        for task in early {
+            monitor.spawn_on(&mut tasks, task);
+        }
         let mut routes = Default::default();
         let restored = async {
             // Before the node is ready, so that its first signature covers them.
@@ -76,7 +80,7 @@ impl Controller {
                 .report_unreachable_callers()
                 .boxed(),
             self.attachments.clone().sweep().boxed(),
-            self.clone().follow_lost_paths().boxed(),
+            self.endpoints.clone().follow_lost_paths().boxed(),
             self.services.balancers.as_ref().clone().run().boxed(),
             self.services.hosts.clone().run().boxed(),
             self.services.hosts.ports.clone().run().boxed(),
@@ -84,10 +88,12 @@ impl Controller {
             self.bench.clone().supervise_networks().boxed(),
             self.bench.clone().supervise_leaderless().boxed(),
         ];
-        tasks.extend(background);
+        for task in background {
+            monitor.spawn_on(&mut tasks, task);
+        }
         let outcome = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
-            panicked = until_panic(&mut tasks) => Err(panicked),
+            () = monitor.until_panic() => Err(ControllerError::Broken("a task of the controller panicked")),
         };
 
         if timeout(DRAIN, self.context.drain()).await.is_err() {
@@ -208,16 +214,6 @@ where
         tokio::time::sleep(FIRST_RETRY).await;
     }
     Ok(())
-}
-
-/// Waits until a task panics. Other tasks end only when the node stops.
-async fn until_panic(tasks: &mut JoinSet<Result<(), Stopped>>) -> ControllerError {
-    while let Some(ended) = tasks.join_next().await {
-        if ended.is_err_and(|error| error.is_panic()) {
-            return ControllerError::Broken("a task of the controller panicked");
-        }
-    }
-    std::future::pending().await
 }
 
 /// Returns whether to retry a write. Permanent errors are logged, and the entry is skipped.

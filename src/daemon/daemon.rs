@@ -293,7 +293,6 @@ impl Daemon {
                 },
                 clients: clients.clone(),
             });
-            controller.policies.configure(dataplane.clone());
             controller.services.configure(dataplane, dns_ttl(config));
             controller.services.set_control_socket(&config.socket);
             let restored = controller.endpoints.restore_sandboxes().await;

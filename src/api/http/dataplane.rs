@@ -123,9 +123,7 @@ async fn compare(
     let mut views = controller.drivers.dataplane(network).await?;
     for (network, view) in &mut views {
         view.compared
-            .extend(controller.services.compare(network.id).await);
-        view.compared
-            .extend(controller.policies.compare(network.id).await);
+            .extend(controller.compare_features(network.id).await?);
     }
     Ok(Json(views.into_iter().map(show).collect()))
 }

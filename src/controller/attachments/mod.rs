@@ -22,7 +22,7 @@ use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 
 use super::{
     Context, ControllerError, Dependencies, Endpoints, EntryPublisher, IpamDrivers,
-    NetworkAllocators, NetworkTables, Networks, Policies,
+    NetworkAllocators, NetworkTables, Networks,
     attachments::feed::{Feed, FeedPositions},
     context::{
         faults::FaultReporter, local_store::LocalStore, network_locks::NetworkLocks,
@@ -33,6 +33,7 @@ use super::{
     ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
     networks::encryption,
 };
+use crate::feature::NetworkFeatures;
 
 /// First and maximum delay before a retry.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -58,7 +59,7 @@ pub struct NetworkAttachments {
     endpoints: Arc<Endpoints>,
     networks: Arc<Networks>,
     tables: Arc<NetworkTables>,
-    policies: Arc<Policies>,
+    features: NetworkFeatures,
     /// For each network, the events that its driver has received.
     feed_positions: FeedPositions,
     cluster_feeds: Arc<cluster_tables::PluginFeeds>,
@@ -75,7 +76,7 @@ impl NetworkAttachments {
         endpoints: &Endpoints,
         networks: &Networks,
         tables: &NetworkTables,
-        policies: &Arc<Policies>,
+        features: &NetworkFeatures,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -89,7 +90,7 @@ impl NetworkAttachments {
             endpoints: Arc::new(endpoints.clone()),
             networks: Arc::new(networks.clone()),
             tables: Arc::new(tables.clone()),
-            policies: policies.clone(),
+            features: features.clone(),
             feed_positions: watch::Sender::default(),
             cluster_feeds: Arc::default(),
         }
@@ -278,7 +279,7 @@ impl NetworkAttachments {
     ) -> Result<ReadyDriver, ControllerError> {
         self.bind(network).await?;
         self.handle.attach(network.id).await?;
-        self.policies.set_up(network).await?;
+        self.features.set_up(network).await?;
         let driver = self
             .registry
             .get(&network.driver, self.context.now())

@@ -50,7 +50,6 @@ impl NetworkAttachments {
             let allocated = store.network_intents(NetworkIntent::Allocate)?.into_iter();
             let asked = set_up.chain(allocated).map(|(network, _)| network);
             let asked = asked.chain(store.bound_networks()?.into_iter().map(|it| it.id));
-            let asked = asked.chain(store.policies()?.into_keys());
             let addresses = store.address_intents()?.into_iter();
             let asked = asked.chain(addresses.map(|address| address.network));
             let of_endpoints = endpoints.map(|endpoint| endpoint.record).chain(intended);
@@ -60,6 +59,7 @@ impl NetworkAttachments {
         let networks: BTreeSet<NetworkId> = of_networks
             .await?
             .into_iter()
+            .chain(self.features.stored_networks().await?)
             .filter(|network| !self.context.setups().borrow().contains_key(network))
             .collect();
         for network in networks {
@@ -262,7 +262,7 @@ impl NetworkAttachments {
     }
 
     pub(super) async fn unbind(&self, network: NetworkId) -> Result<(), ControllerError> {
-        self.policies.remove(network).await?;
+        self.features.remove(network).await?;
         self.store
             .access(move |store| {
                 store.remove_network_intent(NetworkIntent::Encrypt, network)?;

@@ -23,12 +23,7 @@ impl NetworkAttachments {
         loop {
             let event = tokio::select! {
                 event = watcher.next() => event?,
-                Some(ended) = networks.tasks.join_next() => {
-                    if let Err(error) = ended {
-                        tracing::error!(%error, "the task of a network failed");
-                    }
-                    continue;
-                }
+                Some(_ended) = networks.tasks.join_next() => continue,
             };
             match event {
                 RowEvent::Snapshot(rows) => {
@@ -96,18 +91,25 @@ impl NetworkTasks {
             stop: CancellationToken::new(),
             record: watch::Sender::new(record.clone()),
         };
-        let (attachments, stop) = (self.attachments.clone(), known.stop.clone());
-        match known.waits {
-            true => self.tasks.spawn(
+        let attachments = self.attachments.clone();
+        let stop = known.stop.clone();
+        if known.waits {
+            self.spawn(
                 attachments
                     .allocators
                     .allocate_with_retries(record.clone(), stop),
-            ),
-            false => self
-                .tasks
-                .spawn(attachments.serve_network(known.record.subscribe(), stop)),
-        };
+            );
+        } else {
+            self.spawn(attachments.serve_network(known.record.subscribe(), stop));
+        }
         self.known.insert(record.id, known);
+    }
+
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.attachments
+            .context
+            .monitor()
+            .spawn_on(&mut self.tasks, task);
     }
 
     fn remove(&mut self, network: NetworkId) {
@@ -117,8 +119,7 @@ impl NetworkTasks {
         known.stop.cancel();
         if known.waits {
             let attachments = self.attachments.clone();
-            self.tasks
-                .spawn(attachments.allocators.release_with_retries(network));
+            self.spawn(attachments.allocators.release_with_retries(network));
         }
     }
 }

@@ -11,8 +11,14 @@ pub(super) mod network_locks;
 pub(super) mod pending_removals;
 mod readiness;
 pub(super) mod setup_state;
+pub(super) mod tasks;
 
-use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use rand::{SeedableRng, rngs::StdRng};
@@ -26,6 +32,7 @@ use weft_core::{
     diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
 };
+use weft_dataplane::Dataplane;
 use weft_raft::{ProposeError, Raft};
 use weft_transport::{
     Handle,
@@ -34,7 +41,7 @@ use weft_transport::{
 
 use self::{
     disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore,
-    readiness::TableReadiness, setup_state::SetupState,
+    readiness::TableReadiness, setup_state::SetupState, tasks::TaskMonitor,
 };
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
 
@@ -68,6 +75,8 @@ pub struct Context {
     readiness: Arc<TableReadiness>,
     /// The running operations.
     tasks: TaskTracker,
+    monitor: TaskMonitor,
+    dataplane: Arc<OnceLock<Arc<dyn Dataplane>>>,
 }
 
 impl Context {
@@ -89,6 +98,8 @@ impl Context {
             readiness: faults.register(TableReadiness::new(parts.handle.clone())),
             faults,
             tasks: TaskTracker::new(),
+            monitor: TaskMonitor::default(),
+            dataplane: Arc::default(),
         }
     }
 
@@ -138,6 +149,20 @@ impl Context {
     /// Returns the registry with which features register their faults.
     pub(super) fn faults(&self) -> &FaultRegistry {
         &self.faults
+    }
+
+    pub(super) fn monitor(&self) -> &TaskMonitor {
+        &self.monitor
+    }
+
+    /// Returns `None` on a node without a data plane, whose endpoints send no packets.
+    pub(super) fn dataplane(&self) -> Option<&Arc<dyn Dataplane>> {
+        self.dataplane.get()
+    }
+
+    /// Lets this node program the kernel. Must be called before the controller runs.
+    pub(super) fn set_dataplane(&self, dataplane: Arc<dyn Dataplane>) {
+        self.dataplane.get_or_init(|| dataplane);
     }
 
     pub(super) fn readiness(&self) -> &TableReadiness {

@@ -124,8 +124,7 @@ impl Controller {
         }
         for (network, view) in self.drivers.dataplane(None).await? {
             let items = view.compared.into_iter();
-            let items = items.chain(self.services.compare(network.id).await);
-            let items = items.chain(self.policies.compare(network.id).await);
+            let items = items.chain(self.features.compare(network.id).await?);
             let texts = items.filter(|it| it.differs()).map(|it| it.describe());
             let texts = view.problem.into_iter().chain(texts).take(DIFFERENCES_MAX);
             summary

@@ -30,13 +30,13 @@ use weft_transport::Handle;
 
 use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
-    EntryPublisher, IpamDrivers, Policies, SandboxRequest,
+    EntryPublisher, IpamDrivers, SandboxRequest,
     context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
     endpoints::{names::with_aliases, sandboxes::remember_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
     networks::{encryption::check_plain_join, mtu},
 };
-use crate::context::host_guard::HostGuard;
+use crate::{context::host_guard::HostGuard, feature::NetworkFeatures};
 
 /// Creates endpoints, and joins them to sandboxes.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ pub struct Endpoints {
     addresses: Arc<AddressLeases>,
     sandbox_dns: SandboxDns,
     host_guard: HostGuard,
-    policies: Arc<Policies>,
+    features: NetworkFeatures,
     lost: sandboxes::LostSandboxes,
     ignored: Arc<ignored::IgnoredInputs>,
     _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
@@ -68,7 +68,7 @@ impl Endpoints {
         addresses: &AddressLeases,
         sandbox_dns: &SandboxDns,
         host_guard: &HostGuard,
-        policies: &Arc<Policies>,
+        features: &NetworkFeatures,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -81,7 +81,7 @@ impl Endpoints {
             addresses: Arc::new(addresses.clone()),
             sandbox_dns: sandbox_dns.clone(),
             host_guard: host_guard.clone(),
-            policies: policies.clone(),
+            features: features.clone(),
             lost: sandboxes::LostSandboxes::default(),
             _separate_volumes: context
                 .faults()
@@ -483,7 +483,7 @@ impl Endpoints {
         let admitted = async {
             self.publisher.publish(&before, now.clone()).await?;
             if !before.joined
-                && let Err(failure) = self.policies.admit(&now.record).await
+                && let Err(failure) = self.features.admit(&now.record).await
             {
                 self.publisher.unpublish(now.clone()).await?;
                 return Err(failure);

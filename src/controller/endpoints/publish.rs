@@ -27,6 +27,7 @@ use crate::{
         local_store::LocalStore,
         network_locks::NetworkLocks,
         pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
+        tasks::TaskMonitor,
     },
     endpoints::missing_addresses,
 };
@@ -39,6 +40,7 @@ pub struct EntryPublisher {
     locks: Arc<NetworkLocks>,
     removals: Arc<PendingRemovals>,
     sandbox_dns: SandboxDns,
+    monitor: TaskMonitor,
     address_checks: Arc<Mutex<BTreeMap<EndpointId, AddressCheck>>>,
 }
 
@@ -52,6 +54,7 @@ struct AddressCheck {
 impl EntryPublisher {
     pub(crate) fn new(
         parts: &Dependencies,
+        monitor: &TaskMonitor,
         locks: &Arc<NetworkLocks>,
         removals: &Arc<PendingRemovals>,
         sandbox_dns: &SandboxDns,
@@ -63,15 +66,15 @@ impl EntryPublisher {
             removals: removals.clone(),
             sandbox_dns: sandbox_dns.clone(),
             address_checks: Arc::default(),
+            monitor: monitor.clone(),
         }
     }
 
     /// Publishes only those addresses of a joined endpoint that its sandbox has, until the endpoint is withdrawn.
     pub(super) fn check_addresses(&self, record: &EndpointRecord, sandbox: PathBuf) {
         if record.second.is_some() {
-            let mut task = JoinSet::new();
             let missing = self.missing_address(record.id);
-            task.spawn(missing_addresses::follow(
+            let task = self.monitor.spawn(missing_addresses::follow(
                 self.clone(),
                 record.clone(),
                 sandbox,

@@ -16,16 +16,16 @@ use weft_transport::Stopped;
 
 use super::sandboxes::{is_sandbox_gone, remember_sandbox};
 use crate::{
-    Controller, ControllerError, EndpointView, Endpoints,
+    ControllerError, EndpointView, Endpoints,
     context::{OVERLAY, local_store::LocalStore},
 };
 
 /// Time in which a runtime that removes the path of a sandbox also removes its endpoints.
 const LEFT_WITHIN: Duration = Duration::from_secs(1);
 
-impl Controller {
+impl Endpoints {
     /// Restores the state, the MAC address, the addresses and the routes of the interface of an endpoint of this node.
-    pub async fn repair_endpoint(
+    pub(crate) async fn repair(
         &self,
         network: &str,
         endpoint: &str,
@@ -33,19 +33,19 @@ impl Controller {
         let network = self.context.ready_network(network).await?;
         let this = self.clone();
         let endpoint = endpoint.to_owned();
-        let repaired = async move { this.repair_endpoint_now(network, &endpoint).await };
+        let repaired = async move { this.repair_now(network, &endpoint).await };
         self.context.run_in_task(Box::pin(repaired)).await?
     }
 
-    async fn repair_endpoint_now(
+    async fn repair_now(
         &self,
         network: NetworkRecord,
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
         let lock = self.locks.lock(network.id).await;
-        let stored = self.endpoints.own_endpoint(&network, endpoint).await?;
+        let stored = self.own_endpoint(&network, endpoint).await?;
         let dataplane = self
-            .services
+            .context
             .dataplane()
             .ok_or(DriverError::Sandbox(DataplaneError::NoLinks))?;
         let mut placed = dataplane.remembered(network.id).into_iter();
@@ -79,7 +79,7 @@ impl Controller {
         drop(lock);
         self.publisher.check_addresses(&stored.record, placed.path);
         // The routes for the replies of published ports end with a link that is down.
-        self.services.compare(network.id).await;
+        self.features.compare(network.id).await?;
         Ok(self.context.view(&stored, None))
     }
 
@@ -97,20 +97,16 @@ impl Controller {
     }
 
     async fn serve_moved_sandboxes(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let Some(dataplane) = self.services.dataplane() else {
+        let Some(dataplane) = self.context.dataplane() else {
             return Ok(());
         };
         let _lock = self.locks.lock(network).await;
-        for (record, path) in find_sandboxes(&self.store, dataplane, network).await? {
-            self.endpoints
-                .serve_sandbox(&record, &path, DnsServers::Any)
-                .await;
+        for (record, path) in find_sandboxes(&self.store, &**dataplane, network).await? {
+            self.serve_sandbox(&record, &path, DnsServers::Any).await;
         }
         Ok(())
     }
-}
 
-impl Endpoints {
     /// Moves the interface of a restored endpoint into its sandbox if that has none: the runtime directory was removed, with the
     /// namespace of the network and the records of the data plane.
     pub(crate) async fn restore_interface(

@@ -17,14 +17,10 @@ use weft_core::{
     allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
     diagnosis::fault::NodeFault,
     ipam::check_range,
-    model::{Labels, Name, NetworkId, NetworkRecord, Port, PortProtocol, Prefix, is_internal},
+    model::{Name, NetworkId, NetworkRecord, Prefix, is_internal},
     netdb::SyncState,
-    overlay::{TunnelSettings, is_encrypted},
-    services::{
-        hosts::{self, HOSTS_OPTION},
-        labels::LABELS_OPTION,
-    },
-    tables::SERVICES,
+    overlay::is_encrypted,
+    services::hosts,
 };
 use weft_driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
 use weft_raft::Raft;
@@ -32,20 +28,20 @@ use weft_transport::Handle;
 
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
-    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Policies, ServiceError, Setup,
-    SubnetRequest,
+    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
     cluster::ClusterClient,
     context::{local_store::LocalStore, propose},
     ipam::{NetworkIpam, check_options},
 };
-use crate::context::{OVERLAY, host_guard::HostGuard};
+use crate::{
+    context::{OVERLAY, host_guard::HostGuard},
+    feature::NetworkFeatures,
+};
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
 const SETUP_WAIT: Duration = Duration::from_secs(2);
 /// The version of actions of the first release with internal networks. Older nodes would give their containers a default route.
 const INTERNAL_SINCE: u8 = 7;
-/// The same for the options of hosts and labels, which older nodes would ignore.
-const HOSTS_SINCE: u8 = 8;
 /// Maximum number of endpoints that the error for a network in use names.
 const NAMED_MAX: usize = 8;
 
@@ -62,7 +58,7 @@ pub struct Networks {
     ipam: Arc<IpamDrivers>,
     allocators: Arc<NetworkAllocators>,
     host_guard: HostGuard,
-    policies: Arc<Policies>,
+    features: NetworkFeatures,
     /// Subnets of networks that overlap a route of this host.
     route_overlaps: watch::Sender<Vec<NodeFault>>,
     pub(super) mtu_faults: Arc<mtu::MtuFaults>,
@@ -83,7 +79,7 @@ impl Networks {
         ipam: &IpamDrivers,
         allocators: &NetworkAllocators,
         host_guard: &HostGuard,
-        policies: &Arc<Policies>,
+        features: &NetworkFeatures,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -96,7 +92,7 @@ impl Networks {
             ipam: Arc::new(ipam.clone()),
             allocators: Arc::new(allocators.clone()),
             host_guard: host_guard.clone(),
-            policies: policies.clone(),
+            features: features.clone(),
             route_overlaps: watch::Sender::default(),
             mtu_faults: context
                 .faults()
@@ -126,59 +122,7 @@ impl Networks {
         {
             return Err(self.context.with_names(older).await);
         }
-        self.check_tunnel_port(&request.options).await?;
-        self.policies
-            .check(&request.driver, &request.options)
-            .await?;
-        self.check_host_options(&request.driver, &request.options)
-            .await
-    }
-
-    /// Rejects a VXLAN port that a service publishes.
-    async fn check_tunnel_port(&self, options: &Options) -> Result<(), ControllerError> {
-        let option = options.get(TunnelSettings::PORT_OPTION);
-        let Some(number) = option.and_then(|port| TunnelSettings::read_port(port)) else {
-            return Ok(());
-        };
-        let protocol = PortProtocol::Udp;
-        let port = Port { protocol, number };
-        for row in self.handle.rows(SERVICES).await? {
-            if row
-                .record
-                .spec
-                .publish
-                .iter()
-                .any(|mapping| mapping.port == port)
-            {
-                let by = format!("service {}", row.record.name);
-                return Err(ServiceError::PortInUse { port, by }.into());
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks the options for hosts and labels.
-    async fn check_host_options(
-        &self,
-        driver: &Name,
-        options: &Options,
-    ) -> Result<(), ControllerError> {
-        if let Some(value) = options.get(HOSTS_OPTION)
-            && (driver.as_str() != OVERLAY
-                || hosts::is_selected(options, &Labels::default()).is_err())
-        {
-            return Err(ControllerError::Driver(DriverError::Option {
-                option: HOSTS_OPTION.to_owned(),
-                value: value.clone(),
-                expected: "expected all, or a label of nodes such as zone=a, for a network with the driver overlay",
-            }));
-        }
-        if (options.contains_key(HOSTS_OPTION) || options.contains_key(LABELS_OPTION))
-            && let Err(older) = self.members.check_versions(HOSTS_SINCE).await
-        {
-            return Err(self.context.with_names(older).await);
-        }
-        Ok(())
+        self.features.check(&request.driver, &request.options).await
     }
 
     /// Creates a network through the leader, and waits briefly until this node can use it.

@@ -9,7 +9,6 @@ use weft_core::{
     allocator::{Action, AllocatorError},
     model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
     overlay::is_encrypted,
-    policy::{NetworkPolicy, is_policy_option},
 };
 use weft_driver::{DataplaneHealth, DriverError, Options};
 use weft_transport::MemberView;
@@ -59,12 +58,6 @@ pub struct OutdatedNode {
 }
 
 impl UpdateNetwork {
-    /// Returns whether it sets or removes an option of the policy.
-    pub(crate) fn changes_policy(&self) -> bool {
-        let mut names = self.options.keys().chain(&self.remove_options);
-        names.any(|name| is_policy_option(name))
-    }
-
     /// Returns the options after this change.
     fn apply(&self, before: &Options) -> Result<Options, DriverError> {
         check_options(&self.options)?;
@@ -110,8 +103,10 @@ impl Networks {
             }
         };
         let mut updated = self.ask_nodes(record).await?;
-        if request.changes_policy() && NetworkPolicy::of(&updated.network).is_enforced() {
-            let reason = "it is down, and its containers may still run with the former policy";
+        if let Some(reason) = self
+            .features
+            .objection_to_down_node(&request, &updated.network)?
+        {
             let down = updated.down.drain(..).map(|name| OutdatedNode {
                 name,
                 reason: reason.to_owned(),
@@ -135,7 +130,7 @@ impl Networks {
             options: request.apply(&before.options)?,
             ..before.clone()
         };
-        self.policies.revise(request, &before, &mut after).await?;
+        self.features.revise(request, &before, &mut after).await?;
         let action = Action::UpdateNetwork {
             id: before.id,
             was: before.options.clone(),
@@ -170,7 +165,6 @@ impl Networks {
                 .check_capability(PLUGIN_UPDATE_CAPABILITY)
                 .await?;
         }
-        self.check_host_options(&network.driver, &options).await?;
         let allocator = self
             .registry
             .get_allocator(&network.driver, self.context.now());
@@ -263,7 +257,7 @@ impl Networks {
         match self.context.setup(query.network) {
             _ if is_applied => {
                 let applied =
-                    self.policies
+                    self.features
                         .until_applied(query.network, &query.driver, &query.options);
                 applied.await.map_err(|error| error.to_string())
             }

@@ -6,30 +6,29 @@
 mod connections;
 mod enforcer;
 mod faults;
+mod feature;
 mod options;
+mod rules;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, OnceLock},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::{sync::watch, task::JoinSet};
 use weft_core::{
-    model::{EndpointRecord, Name, NetworkId, NetworkRecord},
-    overlay::ComparedItem,
+    model::{NetworkId, NetworkRecord},
     policy::{self, NetworkDenials, NetworkPolicy, PolicyListing, PolicySnapshot},
     tables::{CAPABILITIES, SERVICES},
     watch::EntryScope,
 };
 use weft_dataplane::Dataplane;
-use weft_driver::Options;
 use weft_store::Store;
-use weft_transport::{Handle, Stopped};
+use weft_transport::Handle;
 
-use self::enforcer::{COMPARE_EVERY, Enforcer};
+use self::{
+    enforcer::Enforcer,
+    rules::{COMPARE_EVERY, PolicyRules},
+};
 use crate::{
-    Context, ControllerError, Dependencies, MemberDirectory, ServiceError,
-    context::local_store::LocalStore,
+    Context, ControllerError, Dependencies, MemberDirectory, context::local_store::LocalStore,
 };
 
 /// Applies and lists the policies of networks.
@@ -39,15 +38,13 @@ pub struct Policies {
     handle: Handle,
     store: LocalStore,
     members: MemberDirectory,
-    /// Not set on a node without a data plane, whose endpoints send no packets.
-    dataplane: OnceLock<Arc<dyn Dataplane>>,
     running: watch::Sender<BTreeMap<NetworkId, RunningPolicy>>,
     pending: faults::PendingTimes,
 }
 
 struct RunningPolicy {
     enforcer: Arc<Enforcer>,
-    task: JoinSet<Result<(), Stopped>>,
+    task: JoinSet<()>,
 }
 
 impl Policies {
@@ -61,15 +58,9 @@ impl Policies {
             handle: parts.handle.in_scope(EntryScope::WithStale),
             store: LocalStore::new(&parts.store),
             members: members.clone(),
-            dataplane: OnceLock::new(),
             running: watch::Sender::default(),
             pending: faults::PendingTimes::default(),
         })
-    }
-
-    /// Lets this node program the kernel. Must be called before the controller runs.
-    pub fn configure(&self, dataplane: Arc<dyn Dataplane>) {
-        self.dataplane.get_or_init(|| dataplane);
     }
 
     /// Lists the policy of one network, or of all that have one or have containers with permissions.
@@ -93,88 +84,8 @@ impl Policies {
         Ok(listings)
     }
 
-    /// Compares the kernel with the policy of a network, and starts a repair if it differs.
-    pub async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
-        self.enforcer(network)?.compare().await
-    }
-
-    /// Applies the policy of a network. Called before its driver gets it, so that the rules precede the first port.
-    pub(crate) async fn set_up(&self, record: &NetworkRecord) -> Result<(), ControllerError> {
-        let record = self.newest(record).await?;
-        if !NetworkPolicy::of(&record).is_active() {
-            return self.remove(record.id).await;
-        }
-        if let Some(enforcer) = self.enforcer(record.id) {
-            enforcer.set_record(record.clone()).await;
-        } else if let Some(dataplane) = self.dataplane.get() {
-            self.start(&record, dataplane).await?;
-        }
-        let stored = move |store: &Store| store.set_policy(record.id, Some(&record));
-        self.store.access(stored).await
-    }
-
-    /// Removes the policy of a network, if it has one.
-    pub(crate) async fn remove(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let mut running = None;
-        self.running
-            .send_modify(|all| running = all.remove(&network));
-        let stored = self.store.access(Store::policies).await?;
-        if running.is_none() && !stored.contains_key(&network) {
-            return Ok(());
-        }
-        if let Some(mut running) = running {
-            // In this order, the task does not end during a write to the data file.
-            running.enforcer.stop().await;
-            running.task.shutdown().await;
-        }
-        let cleared = async {
-            if let Some(dataplane) = self.dataplane.get()
-                && let Some(mut kernel) = enforcer::open(&**dataplane, network).await?
-            {
-                kernel.clear().await?;
-            }
-            Ok(())
-        };
-        cleared.await.map_err(|error| {
-            let what = "remove the policy of a network".to_owned();
-            ServiceError::kernel(what, &error, "nftables")
-        })?;
-        let removed = move |store: &Store| store.set_policy(network, None);
-        self.store.access(removed).await
-    }
-
-    /// Waits until the rules know an endpoint that was just published. Fails if this node cannot install them.
-    pub(crate) async fn admit(&self, endpoint: &EndpointRecord) -> Result<(), ControllerError> {
-        match self.enforcer(endpoint.network) {
-            Some(enforcer) => Ok(enforcer.until_applied(Some(endpoint.id)).await?),
-            None => Ok(()),
-        }
-    }
-
-    /// Waits until the policy in these options is in effect on this node, which has set up the network with them.
-    pub(crate) async fn until_applied(
-        &self,
-        network: NetworkId,
-        driver: &Name,
-        options: &Options,
-    ) -> Result<(), ControllerError> {
-        let requested = NetworkPolicy::read(driver, options);
-        let stored = self.store.access(Store::policies).await?.remove(&network);
-        if stored.is_some_and(|stored| NetworkPolicy::of(&stored) != requested) {
-            let text = "has a newer policy than the restored cluster: repeat the change there";
-            return Err(ServiceError::Membership(text.to_owned()).into());
-        }
-        match self.enforcer(network) {
-            Some(enforcer) => Ok(enforcer.until_applied(None).await?),
-            None => Ok(()),
-        }
-    }
-
     /// Returns a network with the stored policy, if that is newer than its own.
-    pub(crate) async fn newest(
-        &self,
-        record: &NetworkRecord,
-    ) -> Result<NetworkRecord, ControllerError> {
+    async fn newest(&self, record: &NetworkRecord) -> Result<NetworkRecord, ControllerError> {
         let stored = self.store.access(Store::policies).await?.remove(&record.id);
         let stored = stored.filter(|stored| {
             stored.is_same(record) && policy::revision(stored) > policy::revision(record)
@@ -229,18 +140,18 @@ impl Policies {
         record: &NetworkRecord,
         dataplane: &Arc<dyn Dataplane>,
     ) -> Result<(), ControllerError> {
-        let enforcer = Enforcer::new(
+        let rules = PolicyRules::new(
             self.context.node(),
             record.clone(),
             dataplane.clone(),
             self.store.clone(),
         );
-        let enforcer = Arc::new(enforcer.await?);
+        let enforcer = Enforcer::new(rules.await?);
         if let Some(features) = dataplane.features() {
             features.register(record.id, &enforcer, COMPARE_EVERY);
         }
-        let mut task = JoinSet::new();
-        task.spawn(enforcer.clone().run(self.handle.clone()));
+        let enforced = enforcer.clone().enforce(self.handle.clone(), record.id);
+        let task = self.context.monitor().spawn(enforced);
         let started = [(record.id, RunningPolicy { enforcer, task })];
         self.running.send_modify(|all| all.extend(started));
         Ok(())

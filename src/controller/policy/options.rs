@@ -4,58 +4,25 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use weft_core::{
-    model::{Name, NetworkRecord},
-    policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY, REVISION_OPTION},
+    model::Name,
+    policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY},
     tables::CAPABILITIES,
 };
 use weft_driver::{DriverError, Options};
 
 use super::Policies;
-use crate::{ControllerError, UpdateNetwork};
+use crate::ControllerError;
 
 /// Time in which the capabilities of a member that has just started arrive.
 const CAPABILITIES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Policies {
-    /// Checks the options of a new network.
-    pub(crate) async fn check(
-        &self,
-        driver: &Name,
-        options: &Options,
-    ) -> Result<(), ControllerError> {
-        check_syntax(driver, options)?;
-        self.check_members(&NetworkPolicy::read(driver, options))
-            .await
-    }
-
-    /// Checks an update, and gives a changed policy the next revision. `after` is the network with the requested options.
-    pub(crate) async fn revise(
-        &self,
-        request: &UpdateNetwork,
-        before: &NetworkRecord,
-        after: &mut NetworkRecord,
-    ) -> Result<(), ControllerError> {
-        if !request.changes_policy() {
-            return Ok(());
-        }
-        check_syntax(&after.driver, &request.options)?;
-        let current = self.newest(before).await?;
-        let requested = NetworkPolicy::of(after);
-        let is_changed = requested != NetworkPolicy::of(&current);
-        if is_changed {
-            self.check_members(&requested).await?;
-        }
-        let revision = policy::revision(&current).saturating_add(is_changed.into());
-        if revision > 0 {
-            let option = (REVISION_OPTION.to_owned(), revision.to_string());
-            after.options.extend([option]);
-        }
-        Ok(())
-    }
-
     /// Returns an error if a member may ignore a policy. While any network has one, no older node joins or starts, so members that
     /// are down matter only for the first.
-    async fn check_members(&self, requested: &NetworkPolicy) -> Result<(), ControllerError> {
+    pub(super) async fn check_members(
+        &self,
+        requested: &NetworkPolicy,
+    ) -> Result<(), ControllerError> {
         if !requested.is_active() {
             return Ok(());
         }
@@ -95,7 +62,7 @@ pub(super) fn applies_policy(capabilities: &[Name]) -> bool {
     names.any(|name| name.as_str() == POLICY_CAPABILITY)
 }
 
-fn check_syntax(driver: &Name, options: &Options) -> Result<(), ControllerError> {
+pub(super) fn check_syntax(driver: &Name, options: &Options) -> Result<(), ControllerError> {
     policy::check_options(driver, options).map_err(|error| ControllerError::Named {
         text: error.to_string(),
         error: Box::new(ControllerError::Driver(DriverError::Option {

@@ -27,11 +27,12 @@ use weft_transport::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls};
 
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher,
-    NetworkAttachments, Policies, TrustServices,
+    NetworkAttachments, TrustServices,
     cluster::requests::MemberRequest,
     context::{faults::FaultReporter, local_store::LocalStore},
     members::versions::actions_version,
 };
+use crate::feature::NetworkFeatures;
 
 /// First and maximum pause before a comparison is repeated.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
@@ -59,7 +60,7 @@ pub struct Restores {
     addresses: Arc<AddressLeases>,
     endpoints: Arc<Endpoints>,
     attachments: Arc<NetworkAttachments>,
-    policies: Arc<Policies>,
+    features: NetworkFeatures,
     progress: watch::Sender<ComparisonProgress>,
     /// The position of the Raft state at the start; `None` when a leader has accepted this node's history.
     uncompared: watch::Sender<Option<ReceivedLog>>,
@@ -89,7 +90,7 @@ impl Restores {
         addresses: &AddressLeases,
         endpoints: &Endpoints,
         attachments: &NetworkAttachments,
-        policies: &Arc<Policies>,
+        features: &NetworkFeatures,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -102,7 +103,7 @@ impl Restores {
             addresses: Arc::new(addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
             attachments: Arc::new(attachments.clone()),
-            policies: policies.clone(),
+            features: features.clone(),
             progress: watch::Sender::default(),
             uncompared: watch::Sender::new(Some(received::loaded_log(&parts.raft))),
             faults: context.faults().reporter(),

@@ -74,7 +74,8 @@ impl Restores {
 
     /// Repeats the encryption and the policy of a network.
     async fn repeat_options(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
-        let newest = self.policies.newest(network).await?;
+        let mut newest = network.clone();
+        self.features.after_restore(&mut newest).await?;
         let options = encryption::pin(&self.store, newest).await?.options;
         if options == network.options {
             return Ok(());

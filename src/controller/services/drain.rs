@@ -91,12 +91,12 @@ impl Services {
         let Some(of_network) = self.balancers.get(endpoint.network) else {
             return Ok(None);
         };
-        let state = of_network.state.lock().await;
-        let entries = state.balancer.entries();
+        let state = of_network.lock().await;
+        let entries = state.rules.balancer.entries();
         let is_backend = addresses
             .iter()
             .any(|address| entries.contains(&BalancerEntry::Backend(*address)));
-        match &state.kernel {
+        match &state.rules.kernel {
             Some((kernel, _)) if is_backend => kernel.open_connections(addresses).await.map(Some),
             Some(_) | None => Ok(None),
         }

@@ -44,7 +44,6 @@ use super::{
     host_endpoints::{HostEndpoints, gateways, host_namespace, is_connected},
     port_guard::{PortAnswer, PortGuard, PortRefusal},
     published::{PREPARED_WITHIN, PublishedPorts},
-    until_synced,
 };
 use crate::{
     Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
@@ -55,6 +54,7 @@ use crate::{
         local_store::LocalStore,
     },
     endpoints::properties::record,
+    feature::entries::until_synced,
 };
 
 /// How long the connections of the published ports of release 0.3.0 continue after an upgrade.

@@ -27,9 +27,8 @@ use super::{
     node_name,
     port_guard::PortRefusal,
     reservations::{EXPIRE_EVERY, Reservations},
-    until_synced,
 };
-use crate::{ControllerError, ServiceError, endpoints::properties};
+use crate::{ControllerError, ServiceError, endpoints::properties, feature::entries::until_synced};
 
 /// Delay before a failed step is repeated.
 const RETRY: Duration = Duration::from_secs(2);

@@ -1,10 +1,12 @@
 //! Services: the leader stores them, and every node balances the connections of its own clients.
 
+mod balancer_rules;
 mod balancers;
 mod define;
 mod discovery;
 mod drain;
 mod effect;
+mod feature;
 mod host_endpoints;
 mod hosts;
 mod labelled;
@@ -25,14 +27,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 use weft_core::{
     allocator::{Action, AllocatorError, ServiceChange},
     model::{
         Name, NetworkId, NetworkRecord, NodeId, Port, PortError, PortProtocol, ServiceRecord,
         ServiceSpec,
     },
-    netdb::SyncState,
     overlay::{ComparedItem, TunnelSettings},
     services::{lower_case, ports::PortPolicy, reservations::is_reservation},
     tables::SERVICES,
@@ -44,7 +45,7 @@ use weft_ports::ProcessPlace;
 use weft_raft::Raft;
 use weft_transport::Handle;
 
-use self::{balancers::Balancers, define::change_of, hosts::Hosts};
+use self::{balancers::Balancers, define::change_of, hosts::Hosts, reply_routes::RoutedSandboxes};
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
     ServiceError, addresses,
@@ -62,8 +63,6 @@ pub use self::view::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
 };
 
-/// How long a node waits for the entries of other nodes, before it replaces the kernel state of its previous run.
-const SYNCED_WITHIN: Duration = Duration::from_secs(5);
 /// How long it waits for the committed state.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// Number of proposals while other requests change the same service, or lease its address. Then the request fails.
@@ -120,6 +119,13 @@ impl KernelAccess {
         self.settings.get().map(|(dataplane, _)| &**dataplane)
     }
 
+    /// Adds the sandboxes in which an earlier run may have left routes.
+    fn adopt_sandboxes(&self, network: NetworkId, routed: &mut RoutedSandboxes) {
+        if let Some(dataplane) = self.dataplane() {
+            routed.adopt(dataplane.remembered(network));
+        }
+    }
+
     fn namespace(&self, network: NetworkId) -> io::Result<Option<OpenSandbox>> {
         self.dataplane()
             .map_or(Ok(None), |it| it.namespace(network))
@@ -144,7 +150,7 @@ impl Services {
         };
         let balancers = context
             .faults()
-            .register(Balancers::new(parts.node, &store, &kernel));
+            .register(Balancers::new(context, &store, &kernel));
         let hosts = Hosts::new(
             context, &store, members, endpoints, guard, &kernel, &balancers,
         );
@@ -167,6 +173,7 @@ impl Services {
     /// Lets this node program the kernel. Must be called before the controller runs.
     #[doc(hidden)]
     pub fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
+        self.context.set_dataplane(dataplane.clone());
         self.kernel.settings.get_or_init(|| (dataplane, dns_ttl));
     }
 
@@ -457,9 +464,10 @@ impl Services {
     ) -> Service {
         let mut backends = Vec::new();
         if let Some(of_network) = self.balancers.get(network.id) {
-            let state = of_network.state.lock().await;
+            let state = of_network.lock().await;
             backends.extend(
                 state
+                    .rules
                     .balancer
                     .backends(&record.name)
                     .map(|it| ServiceBackend {
@@ -502,12 +510,4 @@ fn check_driver(network: &NetworkRecord) -> Result<(), ControllerError> {
 fn unsupported(network: &NetworkRecord, reason: &'static str) -> ControllerError {
     let network = network.name.clone();
     ServiceError::Unsupported { network, reason }.into()
-}
-
-/// Waits until this node has received the entries of a network or of the cluster, at most for [`SYNCED_WITHIN`].
-pub(crate) async fn until_synced(handle: &Handle, network: NetworkId) {
-    let mut states = handle.synced();
-    let synced = states.wait_for(|states| states.get(&network) == Some(&SyncState::Synced));
-    // A host that is alone has its stale entries.
-    let _late = timeout(SYNCED_WITHIN, synced).await.is_err();
 }

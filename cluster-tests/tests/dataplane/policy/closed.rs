@@ -271,11 +271,7 @@ async fn node_that_cannot_install_the_rules_refuses_endpoints() -> anyhow::Resul
     assert_eq!(cluster[0].client().endpoints(Some("app")).await?.len(), 1);
     until_reported(&cluster[0], "cannot install the policy").await?;
     owner.kill().await?;
-    until("the node has installed the rules", async || {
-        weft(&cluster[0], "endpoint create app db --join").await?;
-        Ok(Observation::Satisfied(()))
-    })
-    .await?;
+    weft(&cluster[0], "endpoint create app db --join").await?;
     cluster.end().await
 }
 

@@ -1,0 +1,168 @@
+//! The part of the policy in the operations on networks and endpoints.
+
+use futures_util::future::BoxFuture;
+use weft_core::{
+    model::{EndpointRecord, Name, NetworkId, NetworkRecord},
+    overlay::ComparedItem,
+    policy::{self, NetworkPolicy, REVISION_OPTION},
+};
+use weft_driver::Options;
+use weft_store::Store;
+
+use super::{Policies, options::check_syntax, rules};
+use crate::{
+    ServiceError, UpdateNetwork,
+    feature::{FeatureResult, NetworkFeature},
+};
+
+impl NetworkFeature for Policies {
+    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> FeatureResult<'a> {
+        Box::pin(async move {
+            check_syntax(driver, options)?;
+            self.check_members(&NetworkPolicy::read(driver, options))
+                .await
+        })
+    }
+
+    /// Gives a changed policy the next revision.
+    fn revise<'a>(
+        &'a self,
+        request: &'a UpdateNetwork,
+        before: &'a NetworkRecord,
+        after: &'a mut NetworkRecord,
+    ) -> FeatureResult<'a> {
+        Box::pin(async move {
+            if !changes_policy(request) {
+                return Ok(());
+            }
+            check_syntax(&after.driver, &request.options)?;
+            let current = self.newest(before).await?;
+            let requested = NetworkPolicy::of(after);
+            let is_changed = requested != NetworkPolicy::of(&current);
+            if is_changed {
+                self.check_members(&requested).await?;
+            }
+            let revision = policy::revision(&current).saturating_add(is_changed.into());
+            if revision > 0 {
+                let option = (REVISION_OPTION.to_owned(), revision.to_string());
+                after.options.extend([option]);
+            }
+            Ok(())
+        })
+    }
+
+    fn set_up<'a>(&'a self, record: &'a NetworkRecord) -> FeatureResult<'a> {
+        Box::pin(async move {
+            let record = self.newest(record).await?;
+            if !NetworkPolicy::of(&record).is_active() {
+                return self.remove(record.id).await;
+            }
+            if let Some(enforcer) = self.enforcer(record.id) {
+                enforcer.set_record(record.clone()).await;
+            } else if let Some(dataplane) = self.context.dataplane() {
+                self.start(&record, dataplane).await?;
+            }
+            let stored = move |store: &Store| store.set_policy(record.id, Some(&record));
+            self.store.access(stored).await
+        })
+    }
+
+    fn until_applied<'a>(
+        &'a self,
+        network: NetworkId,
+        driver: &'a Name,
+        options: &'a Options,
+    ) -> FeatureResult<'a> {
+        Box::pin(async move {
+            let requested = NetworkPolicy::read(driver, options);
+            let stored = self.store.access(Store::policies).await?.remove(&network);
+            if stored.is_some_and(|stored| NetworkPolicy::of(&stored) != requested) {
+                let text = "has a newer policy than the restored cluster: repeat the change there";
+                return Err(ServiceError::Membership(text.to_owned()).into());
+            }
+            match self.enforcer(network) {
+                Some(enforcer) => Ok(enforcer.until_applied(None).await?),
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn admit<'a>(&'a self, endpoint: &'a EndpointRecord) -> FeatureResult<'a> {
+        Box::pin(async move {
+            match self.enforcer(endpoint.network) {
+                Some(enforcer) => Ok(enforcer.until_applied(Some(endpoint.id)).await?),
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn remove(&self, network: NetworkId) -> FeatureResult<'_> {
+        Box::pin(async move {
+            let mut running = None;
+            self.running
+                .send_modify(|all| running = all.remove(&network));
+            let stored = self.store.access(Store::policies).await?;
+            if running.is_none() && !stored.contains_key(&network) {
+                return Ok(());
+            }
+            if let Some(mut running) = running {
+                // In this order, the task does not end during a write to the data file.
+                let enforcer = &running.enforcer;
+                enforcer.stop(&mut *enforcer.lock().await).await;
+                running.task.shutdown().await;
+            }
+            let cleared = async {
+                if let Some(dataplane) = self.context.dataplane()
+                    && let Some(mut kernel) = rules::open(&**dataplane, network).await?
+                {
+                    kernel.clear().await?;
+                }
+                Ok(())
+            };
+            cleared.await.map_err(|error| {
+                let what = "remove the policy of a network".to_owned();
+                ServiceError::kernel(what, &error, "nftables")
+            })?;
+            let removed = move |store: &Store| store.set_policy(network, None);
+            self.store.access(removed).await
+        })
+    }
+
+    fn objection_to_down_node(
+        &self,
+        request: &UpdateNetwork,
+        after: &NetworkRecord,
+    ) -> Option<&'static str> {
+        (changes_policy(request) && NetworkPolicy::of(after).is_enforced())
+            .then_some("it is down, and its containers may still run with the former policy")
+    }
+
+    fn stored_networks(&self) -> FeatureResult<'_, Vec<NetworkId>> {
+        Box::pin(
+            self.store
+                .access(|store| Ok(store.policies()?.into_keys().collect())),
+        )
+    }
+
+    fn after_restore<'a>(&'a self, network: &'a mut NetworkRecord) -> FeatureResult<'a> {
+        Box::pin(async move {
+            *network = self.newest(network).await?;
+            Ok(())
+        })
+    }
+
+    fn compare(&self, network: NetworkId) -> BoxFuture<'_, Vec<ComparedItem>> {
+        Box::pin(async move {
+            match self.enforcer(network) {
+                Some(enforcer) => Vec::from_iter(enforcer.compare().await),
+                None => Vec::new(),
+            }
+        })
+    }
+}
+
+/// Returns whether an update sets or removes an option of the policy.
+fn changes_policy(request: &UpdateNetwork) -> bool {
+    let mut names = request.options.keys().chain(&request.remove_options);
+    names.any(|name| policy::is_policy_option(name))
+}
