@@ -19,6 +19,7 @@ mod endpoints;
 mod error;
 mod feature;
 mod ipam;
+mod leave;
 mod members;
 mod networks;
 mod operations;
@@ -54,10 +55,13 @@ use self::{
         host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks,
         pending_removals::PendingRemovals,
     },
+    diagnosis::{DiagnosisInputs, Diagnostics},
     feature::{NetworkFeature, NetworkFeatures},
     ipam::IpamDrivers,
     networks::allocation::NetworkAllocators,
     restores::Restores,
+    status::StatusReporter,
+    trust::invitations::Invitations,
 };
 
 #[doc(hidden)]
@@ -218,8 +222,9 @@ pub struct Controller {
     /// The DNS servers in the sandboxes of endpoints.
     #[doc(hidden)]
     pub sandbox_dns: SandboxDns,
-    cluster: Arc<cluster::ClusterClient>,
-    diagnosis: Arc<diagnosis::DiagnosisState>,
+    reporter: Arc<StatusReporter>,
+    invitations: Arc<Invitations>,
+    diagnosis: Arc<Diagnostics>,
     left: CancellationToken,
 }
 
@@ -231,7 +236,6 @@ impl Controller {
         let sandbox_dns = SandboxDns::default();
         let publisher =
             EntryPublisher::new(&parts, context.monitor(), &locks, &removals, &sandbox_dns);
-        let cluster = Arc::new(cluster::ClusterClient::new(&parts, &context));
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
@@ -309,12 +313,30 @@ impl Controller {
             &attachments,
             &features,
         );
-        let diagnosis = diagnosis::DiagnosisState::new(&parts, &sandbox_dns);
-        let diagnosis = context.faults().register(diagnosis);
+        let restores = Arc::new(restores);
+        let reporter = StatusReporter::new(
+            &parts, &context, &members, &trust, &networks, &engine, &restores,
+        );
+        let invitations = Invitations::new(&parts, &context, &trust);
+        let diagnosis = Diagnostics::new(&DiagnosisInputs {
+            parts: &parts,
+            context: &context,
+            members: &members,
+            trust: &trust,
+            networks: &networks,
+            publisher: &publisher,
+            engine: &engine,
+            services: &services,
+            policies: &policies,
+            features: &features,
+            drivers: &drivers,
+            sandbox_dns: &sandbox_dns,
+            reporter: &reporter,
+        });
         Self {
             bench,
             trust,
-            restores: Arc::new(restores),
+            restores,
             store: LocalStore::new(&parts.store),
             parts: Arc::new(parts),
             context,
@@ -334,7 +356,8 @@ impl Controller {
             endpoints,
             tables,
             sandbox_dns,
-            cluster,
+            reporter,
+            invitations,
             diagnosis,
             left: CancellationToken::new(),
         }

@@ -1,10 +1,6 @@
-//! This node: its status, and leaving the cluster.
+//! The status of this node.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,23 +10,21 @@ use weft_core::{
         fault::{FaultCode, FaultSubject, NodeFault},
     },
     model::{ClusterId, Name, NetworkId, NodeId},
-    overlay::ProbeDepth,
 };
-use weft_driver::{DataplaneHealth, EncryptionView};
-use weft_raft::RaftStatus;
-use weft_transport::NodeStatus;
+use weft_driver::{DataplaneHealth, EncryptionView, Registry};
+use weft_raft::{Raft, RaftStatus};
+use weft_store::Store;
+use weft_transport::{Handle, NodeStatus};
 
 use super::{
-    Controller, ControllerError, EngineView, Faults, NamedMember, Setup,
-    context::faults::FaultInputs, networks::encryption,
+    ControllerError, EngineView, Faults, NamedMember, Setup, context::faults::FaultInputs,
+    networks::encryption,
 };
 use crate::{
-    Certificate,
-    context::{OVERLAY, VERSION},
+    Certificate, Context, Dependencies, EngineEndpoints, MemberDirectory, Networks, Restores,
+    TrustServices,
+    context::{OVERLAY, VERSION, local_store::LocalStore},
 };
-
-/// How long a node keeps running after its leave message, so that all members receive it.
-const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
 /// The disk with a node's data file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -89,15 +83,51 @@ pub(crate) struct NodeInspection {
     pub(crate) faults: Vec<NodeFault>,
 }
 
-impl Controller {
-    /// Returns a summary of the node's state.
-    pub async fn status(&self) -> Result<StatusView, ControllerError> {
+/// Collects the status from the other parts of the controller.
+pub(crate) struct StatusReporter {
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    registry: Arc<Registry>,
+    data_file: Store,
+    store: LocalStore,
+    members: MemberDirectory,
+    trust: Arc<TrustServices>,
+    networks: Networks,
+    engine: EngineEndpoints,
+    restores: Arc<Restores>,
+}
+
+impl StatusReporter {
+    pub(crate) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        members: &MemberDirectory,
+        trust: &Arc<TrustServices>,
+        networks: &Networks,
+        engine: &EngineEndpoints,
+        restores: &Arc<Restores>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            registry: parts.registry.clone(),
+            data_file: parts.store.clone(),
+            store: LocalStore::new(&parts.store),
+            members: members.clone(),
+            trust: trust.clone(),
+            networks: networks.clone(),
+            engine: engine.clone(),
+            restores: restores.clone(),
+        })
+    }
+
+    pub(crate) async fn status(&self) -> Result<StatusView, ControllerError> {
         Ok(self.inspect().await?.view)
     }
 
-    /// As [`Self::status`], with the members that it has read.
-    #[doc(hidden)]
-    pub async fn status_with_members(
+    pub(crate) async fn status_with_members(
         &self,
     ) -> Result<(StatusView, Vec<NamedMember>), ControllerError> {
         let inspection = self.inspect().await?;
@@ -108,7 +138,7 @@ impl Controller {
         let endpoints = self.store.access(|store| store.endpoints()).await?.len();
         let problems = self.networks.engine_problems();
         let networks = self.context.network_list().await?;
-        let runtime = self.parts.handle.status().await?;
+        let runtime = self.handle.status().await?;
         let members = self.members.list().await?;
         let inputs = FaultInputs {
             networks: &networks,
@@ -125,7 +155,7 @@ impl Controller {
             .filter_map(|(id, name)| Some((name.clone(), problems.get(id)?.clone())));
         let engine_problems = engine_problems.collect();
         let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let encryption = encryption::view(&self.parts.registry, &overlay).await;
+        let encryption = encryption::view(&self.registry, &overlay).await;
         // Not in the registry, because `weft doctor` has a finding with the reason instead.
         let wireguard = encryption.as_ref().and_then(wireguard_problem);
         let (warnings, mut of_node): (Vec<_>, Vec<_>) = faults
@@ -134,7 +164,7 @@ impl Controller {
             .partition(|fault| fault.code.is_of_dataplane());
         of_node.sort_by_key(|fault| fault.code);
         let warnings = warnings.into_iter().map(NodeFault::text).collect();
-        let overlay = self.parts.registry.driver(&overlay);
+        let overlay = self.registry.driver(&overlay);
         let health = overlay.and_then(|driver| driver.dataplane_health());
         let engine = self.engine.state();
         let view = StatusView {
@@ -142,14 +172,14 @@ impl Controller {
             name: self.context.own_name().clone(),
             cluster: self.context.cluster(),
             version: VERSION,
-            leader: self.parts.raft.leader(),
-            raft: self.parts.raft.status(),
+            leader: self.raft.leader(),
+            raft: self.raft.status(),
             runtime,
             networks: self.context.setups().borrow().clone(),
             endpoints,
             disk: Disk {
-                file: self.parts.store.path().to_owned(),
-                full: self.parts.store.is_full(),
+                file: self.data_file.path().to_owned(),
+                full: self.data_file.is_full(),
             },
             certificate: self.trust.certificates.current(),
             docker: engine.map(|engine| docker_status(engine, engine_problems)),
@@ -164,11 +194,9 @@ impl Controller {
         })
     }
 
-    /// Returns why this node cannot start containers, apart from the faults in its disk and data plane states.
-    #[doc(hidden)]
-    pub async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
+    pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let encryption = encryption::view(&self.parts.registry, &overlay).await;
+        let encryption = encryption::view(&self.registry, &overlay).await;
         let networks = self.context.network_list().await?;
         let mtus = self.networks.mtu_faults.find(&networks).await?;
         let mtu = mtus
@@ -183,10 +211,8 @@ impl Controller {
             .map(NodeFault::text))
     }
 
-    /// Asks the leader whether it has a majority. Returns the problem if this node knows a leader and gets no such answer.
-    #[doc(hidden)]
-    pub async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
-        let raft = &self.parts.raft;
+    pub(crate) async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
+        let raft = &self.raft;
         if raft.leader().is_none() || raft.confirmed().await.is_some() {
             return Ok(None);
         }
@@ -196,98 +222,6 @@ impl Controller {
         Ok(Some(format!(
             "the leader{leader} does not answer this node, or has lost its majority, so this node gets no more addresses: check that the TCP port of Weft is open between the nodes"
         )))
-    }
-
-    /// Sends probes through all tunnels. Returns the problem if a node does not respond.
-    #[doc(hidden)]
-    pub async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
-        let measured = self.measure_tunnels(None, usize::MAX, ProbeDepth::Reachability);
-        let blocked = measured.await?.into_iter().filter(|it| it.is_blocked());
-        let nodes: BTreeSet<NodeId> = blocked.map(|it| it.node).collect();
-        if nodes.is_empty() {
-            return Ok(None);
-        }
-        let names = self.trust.client.names_of(nodes).await?;
-        let names: Vec<&str> = names.iter().map(Name::as_str).collect();
-        Ok(Some(format!(
-            "containers of this node cannot reach those of {}: `weft doctor` looks for the cause",
-            names.join(", ")
-        )))
-    }
-
-    /// Leaves the cluster permanently: removes the endpoints, then the membership, then the data on disk. The daemon must exit
-    /// afterwards; see [`Self::left`]. Returns whether a leader has confirmed the removal. With `force`, it is proposed only once.
-    pub async fn leave(&self, force: bool) -> Result<bool, ControllerError> {
-        self.leave_with_guard((), force).await
-    }
-
-    /// As [`Self::leave`], and keeps the guard of the attempt until its end, even if the caller stops waiting.
-    #[doc(hidden)]
-    pub async fn leave_with_guard(
-        &self,
-        attempt: impl Send + 'static,
-        force: bool,
-    ) -> Result<bool, ControllerError> {
-        let this = self.clone();
-        let left = async move {
-            let _attempt = attempt;
-            this.leave_now(force).await
-        };
-        self.context.run_to_completion(left).await
-    }
-
-    /// Waits until this node has left the cluster.
-    pub async fn left(&self) {
-        self.left.cancelled().await;
-    }
-
-    async fn leave_now(&self, force: bool) -> Result<bool, ControllerError> {
-        for network in self.context.network_list().await? {
-            let _lock = self.locks.lock(network.id).await;
-            for endpoint in self.store.own_endpoints(network.id).await? {
-                self.publisher.unpublish(endpoint).await?;
-            }
-        }
-        let node = self.context.node();
-        let members = self.parts.handle.members().await?;
-        let mut others = members.iter().filter(|member| member.node != node);
-        self.trust.removal.mark_leaving();
-        let mut is_removed = false;
-        if !force || others.any(|member| member.state.is_alive()) {
-            // Without a leader, this would only delay the leave.
-            if self.parts.raft.leader().is_some() {
-                self.addresses.return_all().await?;
-            }
-            if self.parts.raft.status().voters.len() > 1
-                && !self.parts.raft.transfer_leadership(node).await
-            {
-                tracing::warn!(
-                    "cannot transfer leadership before leaving: no other voter took over"
-                );
-            }
-            match self.trust.removal.remove_self(force).await {
-                Ok(()) => {
-                    is_removed = true;
-                    self.members.hand_over_vote().await;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot remove this node from the member list: its name remains in use");
-                }
-            }
-        }
-        self.parts.handle.leave().await?;
-        tokio::time::sleep(LEAVE_GRACE).await;
-        self.parts.raft.shutdown().await;
-        self.attachments.withdraw_from_drivers().await;
-        let cluster = self.context.cluster();
-        self.store
-            .access(move |store| {
-                store.set_left(cluster)?;
-                store.clear()
-            })
-            .await?;
-        self.left.cancel();
-        Ok(is_removed)
     }
 }
 

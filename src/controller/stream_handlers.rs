@@ -16,6 +16,7 @@ use weft_transport::{
 use super::{
     Controller, ControllerError, TrustServices,
     cluster::{forward::Forwarder, requests::MemberRequest},
+    diagnosis::DiagnosisAnswers,
 };
 use crate::cluster::error::{REMOVED, is_removal_error};
 
@@ -96,7 +97,7 @@ impl Controller {
                 codec::encode(&Box::pin(self.networks.is_used_here(network)).await)
             }
             MemberRequest::Diagnose(query) => {
-                self.answer_diagnosis(&query).await.map_err(CallRejection)?
+                self.diagnosis.answer(&query).await.map_err(CallRejection)?
             }
             MemberRequest::Bench(request) => {
                 codec::encode(&Box::pin(self.bench.answer(request)).await)

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 
@@ -14,10 +15,13 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use weft_core::model::{Name, NodeId};
-use weft_transport::clock;
+use weft_transport::{Handle, clock};
 
-use super::{ClusterChange, ClusterChanges, calls::DiagnosisQuery};
-use crate::{Controller, ControllerError};
+use super::{
+    ClusterChange, ClusterChanges, DiagnosisInputs,
+    calls::{DiagnosisClient, DiagnosisQuery, collect_answers},
+};
+use crate::{Context, ControllerError, MemberDirectory};
 
 /// How long a node records after a request.
 const RECORDED_FOR: Duration = Duration::from_secs(60);
@@ -57,20 +61,39 @@ pub(super) struct NodeArrivals {
     changes: ArrivalLog,
 }
 
-impl Controller {
-    /// Asks all nodes for their recent changes, and lets them continue to record.
-    pub async fn arrivals(&self) -> Result<Vec<ChangeSpread>, ControllerError> {
-        let members = self.asked_members().await?;
+/// Watches the changes of the cluster, and records when they arrive.
+pub(crate) struct ChangeMonitor {
+    context: Context,
+    pub(super) handle: Handle,
+    pub(super) members: MemberDirectory,
+    client: Arc<DiagnosisClient>,
+    arrivals: ArrivalRecorder,
+}
+
+impl ChangeMonitor {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            members: inputs.members.clone(),
+            client: client.clone(),
+            arrivals: ArrivalRecorder::default(),
+        })
+    }
+
+    pub(crate) async fn arrivals(&self) -> Result<Vec<ChangeSpread>, ControllerError> {
+        let members = self.client.asked_members().await?;
         let ask = |member| {
             let asked = async move {
                 let sent = now();
-                let answer: NodeArrivals = self.ask(member, &DiagnosisQuery::Arrivals).await?;
+                let answer: NodeArrivals =
+                    self.client.ask(member, &DiagnosisQuery::Arrivals).await?;
                 Ok((clock_offset(sent, answer.now, now()), answer.changes))
             };
             asked.boxed()
         };
         let mut arrivals = BTreeMap::<String, BTreeMap<NodeId, i64>>::new();
-        for (node, (offset, changes)) in Self::collect_answers(&members, ask).await.0 {
+        for (node, (offset, changes)) in collect_answers(&members, ask).await.0 {
             for (id, at) in changes {
                 arrivals
                     .entry(id)
@@ -94,7 +117,7 @@ impl Controller {
     }
 
     pub(super) async fn own_arrivals(&self) -> NodeArrivals {
-        let recorder = &self.diagnosis.arrivals;
+        let recorder = &self.arrivals;
         let mut task = recorder.task.lock().await;
         let (mut was_recording, mut changes) = (false, VecDeque::new());
         recorder.log.send_modify(|(until, recorded)| {
@@ -102,8 +125,10 @@ impl Controller {
             changes.clone_from(recorded);
         });
         if !was_recording {
-            *task = JoinSet::new();
-            task.spawn(record(self.watch_cluster(), recorder.log.clone()));
+            *task = self
+                .context
+                .monitor()
+                .spawn(record(self.watch_cluster(), recorder.log.clone()));
         }
         NodeArrivals {
             now: now(),

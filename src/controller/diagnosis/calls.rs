@@ -1,6 +1,11 @@
 //! The questions of a diagnosis between members. They are JSON, so that versions can add fields.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -10,12 +15,15 @@ use weft_core::{
     overlay::ProbeDepth,
     wire::codec,
 };
-use weft_transport::streams::{Dialer, Service, StreamError};
+use weft_transport::{
+    Handle,
+    streams::{Dialer, Service, StreamError},
+};
 
-use super::observation::Observation;
+use super::{DiagnosisInputs, observation::Observation};
 use crate::{
-    Controller, ControllerError, NamedMember,
-    cluster::{self, AskError, RequestLoad, requests::MemberRequest},
+    Context, ControllerError, MemberDirectory, NamedMember,
+    cluster::{self, AskError, ClusterClient, RequestLoad, requests::MemberRequest},
     context::VERSION,
 };
 
@@ -110,7 +118,32 @@ pub async fn ask_for_containers(
     serde_json::from_slice(&answer.await.ok()?).ok()?
 }
 
-impl Controller {
+/// The answers of this node. They may need further questions, so the client cannot own them.
+pub(crate) trait DiagnosisAnswers: Send + Sync {
+    /// Answers a [`DiagnosisQuery`] of a member.
+    fn answer<'a>(&'a self, query: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, String>>;
+}
+
+/// Asks the members, this node included.
+pub(crate) struct DiagnosisClient {
+    context: Context,
+    handle: Handle,
+    cluster: ClusterClient,
+    members: MemberDirectory,
+    own: Weak<dyn DiagnosisAnswers>,
+}
+
+impl DiagnosisClient {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>, own: Weak<dyn DiagnosisAnswers>) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            cluster: ClusterClient::new(inputs.parts, inputs.context),
+            members: inputs.members.clone(),
+            own,
+        })
+    }
+
     pub(super) async fn asked_members(&self) -> Result<AskedMembers, ControllerError> {
         let names = self.context.admitted_names().await?.into_iter();
         let mut all: AskedMembers = names
@@ -132,32 +165,6 @@ impl Controller {
         Ok(all)
     }
 
-    /// Calls `ask` for each member. Returns the answers, and the members without one.
-    pub(super) async fn collect_answers<'a, T: Send + 'a>(
-        members: &'a AskedMembers,
-        ask: impl Fn(&'a AskedMember) -> BoxFuture<'a, Result<T, AskError>>,
-    ) -> (BTreeMap<NodeId, T>, Vec<SilentMember>) {
-        let mut nodes = Vec::new();
-        for (node, member) in members {
-            nodes.push((*node, member.reachable().and(Some(member))));
-        }
-        let results = cluster::ask_all(nodes, RequestLoad::Report, ask).await;
-        let mut answers = BTreeMap::new();
-        let mut silent = Vec::new();
-        for (node, result) in results {
-            match result {
-                Ok(answer) => drop(answers.insert(node, answer)),
-                Err(error) => silent.extend(members.get(&node).map(|member| SilentMember {
-                    node,
-                    name: member.name.clone(),
-                    reason: member.explain(&error),
-                })),
-            }
-        }
-        silent.sort_by(|one, other| one.name.cmp(&other.name));
-        (answers, silent)
-    }
-
     /// Asks a member, which may be this node.
     pub(super) fn ask<'a, T: DeserializeOwned>(
         &'a self,
@@ -166,7 +173,7 @@ impl Controller {
     ) -> BoxFuture<'a, Result<T, AskError>> {
         let query = query.clone();
         Box::pin(async move {
-            let limit = ANSWER_WITHIN * self.parts.handle.slowdown().await.unwrap_or(1);
+            let limit = ANSWER_WITHIN * self.handle.slowdown().await.unwrap_or(1);
             self.ask_within(member, &query, limit).await
         })
     }
@@ -195,10 +202,8 @@ impl Controller {
         let listed = asked.reachable().ok_or(AskError::Down)?;
         let member = &listed.member;
         if member.ours {
-            return self
-                .answer_diagnosis(&query)
-                .await
-                .map_err(AskError::Failed);
+            let own = self.own.upgrade().ok_or(AskError::Down)?;
+            return own.answer(&query).await.map_err(AskError::Failed);
         }
         let request = MemberRequest::Diagnose(query);
         let answer = self.cluster.call(member.node, member.addr, &request, limit);
@@ -215,45 +220,30 @@ impl Controller {
             (Err(error), _) => Err(error),
         }
     }
+}
 
-    /// Answers a question of a member.
-    pub(crate) fn answer_diagnosis<'a>(
-        &'a self,
-        query: &'a [u8],
-    ) -> BoxFuture<'a, Result<Vec<u8>, String>> {
-        fn encode(answer: Result<impl Serialize, ControllerError>) -> Result<Vec<u8>, String> {
-            let answer = answer.map_err(|error| error.to_string())?;
-            serde_json::to_vec(&answer).map_err(|error| error.to_string())
-        }
-        Box::pin(async move {
-            match serde_json::from_slice(query).map_err(|error| error.to_string())? {
-                DiagnosisQuery::Report {
-                    tunnels,
-                    depth,
-                    pairs,
-                } => encode(self.report(tunnels, depth, pairs).await),
-                DiagnosisQuery::Serve { network, endpoints } => {
-                    encode(self.serve_probes(network, &endpoints).await)
-                }
-                DiagnosisQuery::ProbePorts {
-                    node,
-                    ports,
-                    is_redirected,
-                } => encode(self.probe_member(node, &ports, is_redirected).await),
-                DiagnosisQuery::AwayAt(node) => encode(self.asked_members().await.map(|members| {
-                    let away = members.get(&node).filter(|member| member.is_away());
-                    away.and_then(|member| Some(member.listed.as_ref()?.member.addr))
-                })),
-                DiagnosisQuery::Observe(observation) => {
-                    encode(Box::pin(self.observe(&observation)).await)
-                }
-                DiagnosisQuery::TracePort(port) => encode(Box::pin(self.trace_port(port)).await),
-                DiagnosisQuery::PathEnd(query) => encode(self.answer_end(&query).await),
-                DiagnosisQuery::Replica => encode(self.summarise_replica().await),
-                DiagnosisQuery::Entries(table) => encode(self.hash_entries(table).await),
-                DiagnosisQuery::Arrivals => encode(Ok(self.own_arrivals().await)),
-                DiagnosisQuery::Denials(networks) => encode(self.own_denials(&networks).await),
-            }
-        })
+/// Calls `ask` for each member. Returns the answers, and the members without one.
+pub(super) async fn collect_answers<'a, T: Send + 'a>(
+    members: &'a AskedMembers,
+    ask: impl Fn(&'a AskedMember) -> BoxFuture<'a, Result<T, AskError>>,
+) -> (BTreeMap<NodeId, T>, Vec<SilentMember>) {
+    let mut nodes = Vec::new();
+    for (node, member) in members {
+        nodes.push((*node, member.reachable().and(Some(member))));
     }
+    let results = cluster::ask_all(nodes, RequestLoad::Report, ask).await;
+    let mut answers = BTreeMap::new();
+    let mut silent = Vec::new();
+    for (node, result) in results {
+        match result {
+            Ok(answer) => drop(answers.insert(node, answer)),
+            Err(error) => silent.extend(members.get(&node).map(|member| SilentMember {
+                node,
+                name: member.name.clone(),
+                reason: member.explain(&error),
+            })),
+        }
+    }
+    silent.sort_by(|one, other| one.name.cmp(&other.name));
+    (answers, silent)
 }

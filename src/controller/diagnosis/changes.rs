@@ -7,7 +7,8 @@ use weft_core::{
 };
 use weft_transport::{Watcher, WatcherEvent};
 
-use crate::{Controller, ControllerError, MemberWatch, MemberWatchEvent, NamedTransition};
+use super::arrivals::ChangeMonitor;
+use crate::{ControllerError, MemberWatch, MemberWatchEvent, NamedTransition};
 
 /// A change that every node sees.
 #[derive(Clone, Debug)]
@@ -26,10 +27,9 @@ pub struct ClusterChanges {
     tables: [Watcher; 4],
 }
 
-impl Controller {
-    /// Starts to watch.
-    pub fn watch_cluster(&self) -> ClusterChanges {
-        let handle = &self.parts.handle;
+impl ChangeMonitor {
+    pub(crate) fn watch_cluster(&self) -> ClusterChanges {
+        let handle = &self.handle;
         let from = Some(*handle.revision().borrow());
         let filters = [
             NETWORKS.filter(),

@@ -1,6 +1,9 @@
 //! The findings of all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures_util::future::join_all;
 use rand::RngExt;
@@ -15,10 +18,12 @@ use weft_core::{
 use weft_transport::clock::entropy;
 
 use super::{
-    calls::{AskedMembers, DiagnosisQuery},
-    node::{ProbedReport, add_hint, depth},
+    DiagnosisInputs,
+    calls::{AskedMembers, DiagnosisClient, DiagnosisQuery, collect_answers},
+    node::{NodeDoctor, ProbedReport, add_hint, depth},
+    peers::PeerChecks,
 };
-use crate::{Controller, ControllerError};
+use crate::{Context, ControllerError};
 
 /// Number of tunnels that all nodes together measure, and the least for each node. The others keep their last result.
 const TUNNELS: usize = 1_600;
@@ -32,13 +37,34 @@ const CROWDED_ABOVE: usize = 10;
 /// Number of live members without an answer that are contacted.
 const CONTACTED_MAX: usize = 2;
 
-impl Controller {
-    /// Asks all members for their findings.
-    pub async fn cluster_status(&self) -> Result<ClusterStatus, ControllerError> {
-        let members = self.asked_members().await?;
+/// Collects the findings of all nodes.
+pub(crate) struct ClusterSurvey {
+    context: Context,
+    client: Arc<DiagnosisClient>,
+    peers: Arc<PeerChecks>,
+    doctor: Arc<NodeDoctor>,
+}
+
+impl ClusterSurvey {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        client: &Arc<DiagnosisClient>,
+        peers: &Arc<PeerChecks>,
+        doctor: &Arc<NodeDoctor>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            client: client.clone(),
+            peers: peers.clone(),
+            doctor: doctor.clone(),
+        })
+    }
+
+    pub(crate) async fn cluster_status(&self) -> Result<ClusterStatus, ControllerError> {
+        let members = self.client.asked_members().await?;
         let (answers, overview) = tokio::join!(
             self.collect_reports(&members),
-            self.cluster_overview(&members)
+            self.doctor.cluster_overview(&members)
         );
         let (mut reports, mut silent) = answers?;
         let mut overview = overview?;
@@ -47,7 +73,7 @@ impl Controller {
             .filter(|member| !overview.absent.contains_key(&member.node));
         let observed = late
             .take(CONTACTED_MAX)
-            .map(|member| self.explain_streams(&members, member.node));
+            .map(|member| self.peers.explain_streams(&members, member.node));
         overview
             .failures
             .extend(join_all(observed).await.into_iter().flatten());
@@ -90,8 +116,8 @@ impl Controller {
             // The remainder goes to random nodes.
             pairs: Some((pairs + entropy().random_range(0..count)) / count),
         };
-        let ask = |member| self.ask::<ProbedReport>(member, &query());
-        let (mut reports, silent) = Self::collect_answers(members, ask).await;
+        let ask = |member| self.client.ask::<ProbedReport>(member, &query());
+        let (mut reports, silent) = collect_answers(members, ask).await;
         let has_fault = |answer: &ProbedReport| {
             answer
                 .report
@@ -101,10 +127,10 @@ impl Controller {
         };
         if count > CROWDED_ABOVE && reports.values().any(has_fault) {
             // Only the nodes that saw a fault measure again.
-            let mut again = self.asked_members().await?;
+            let mut again = self.client.asked_members().await?;
             again.retain(|node, _| reports.get(node).is_some_and(has_fault));
             reports.extend(
-                Self::collect_answers(&again, |member| self.ask(member, &query()))
+                collect_answers(&again, |member| self.client.ask(member, &query()))
                     .await
                     .0,
             );

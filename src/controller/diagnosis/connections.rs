@@ -20,16 +20,22 @@ use weft_core::{
     services::{hosts::is_host, labels::PROBE, names::DOMAIN},
     tables::ENDPOINTS,
 };
-use weft_transport::clock::entropy;
+use weft_dns::SandboxDns;
+use weft_transport::{Handle, clock::entropy};
 
 use super::{
-    backends,
-    calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
+    DiagnosisInputs, backends,
+    calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisClient, DiagnosisQuery},
     host::tcp,
+    observation::PacketObserver,
     probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
-    sandboxes::{OwnSandbox, ProbeTarget, SERVED_FOR},
+    sandboxes::{OwnSandbox, ProbeSandboxes, ProbeTarget, SERVED_FOR},
 };
-use crate::{Controller, ControllerError, Service, cluster::AskError, context::OVERLAY};
+use crate::{
+    Context, ControllerError, Policies, Service, Services,
+    cluster::AskError,
+    context::{OVERLAY, local_store::LocalStore},
+};
 
 /// For each pair of the budget, the number of own containers with a checked interface and name.
 const CONTAINERS_PER_PAIR: usize = 4;
@@ -62,7 +68,39 @@ struct ProbedContainer {
     of_services: BTreeSet<u16>,
 }
 
-impl Controller {
+/// Probes the connections within networks.
+pub(crate) struct ConnectionChecks {
+    context: Context,
+    handle: Handle,
+    store: LocalStore,
+    services: Services,
+    policies: Arc<Policies>,
+    sandbox_dns: SandboxDns,
+    client: Arc<DiagnosisClient>,
+    sandboxes: Arc<ProbeSandboxes>,
+    observer: Arc<PacketObserver>,
+}
+
+impl ConnectionChecks {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        client: &Arc<DiagnosisClient>,
+        sandboxes: &Arc<ProbeSandboxes>,
+        observer: &Arc<PacketObserver>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            store: LocalStore::new(&inputs.parts.store),
+            services: inputs.services.clone(),
+            policies: inputs.policies.clone(),
+            sandbox_dns: inputs.sandbox_dns.clone(),
+            client: client.clone(),
+            sandboxes: sandboxes.clone(),
+            observer: observer.clone(),
+        })
+    }
+
     /// Sends the probes for at most `pairs` pairs of containers, and as many for services.
     pub(super) async fn probe_connections(
         &self,
@@ -104,7 +142,8 @@ impl Controller {
         let mut sources = Vec::new();
         for stored in own.iter().take(pairs * CONTAINERS_PER_PAIR) {
             sources.extend(
-                self.open_sandbox(&network, stored.record.id)
+                self.sandboxes
+                    .open_sandbox(&network, stored.record.id)
                     .await?
                     .map(Arc::new),
             );
@@ -176,7 +215,7 @@ impl Controller {
         services: &[Service],
         pairs: usize,
     ) -> Result<BTreeMap<EndpointId, ProbedContainer>, ControllerError> {
-        let mut rows = self.parts.handle.rows(ENDPOINTS.of(network.id)).await?;
+        let mut rows = self.handle.rows(ENDPOINTS.of(network.id)).await?;
         rows.retain(|row| !is_host(row.owner, row.record.id));
         let mut chosen = BTreeMap::new();
         let unprobed = |index: usize| ProbedContainer {
@@ -271,6 +310,7 @@ impl Controller {
         let mut ports = None;
         if has_published {
             ports = self
+                .sandboxes
                 .open_network(network.id)
                 .await
                 .map(|(_, inspector)| ProbeSource::Ports(Arc::new(inspector)));
@@ -302,7 +342,9 @@ impl Controller {
             endpoints,
         };
         let member = members.get(&node).ok_or(AskError::Down)?;
-        self.ask_within(member, &query, BRIEF_ANSWER_WITHIN).await
+        self.client
+            .ask_within(member, &query, BRIEF_ANSWER_WITHIN)
+            .await
     }
 
     /// Repeats the failed probes. Returns those that fail again.
@@ -323,9 +365,10 @@ impl Controller {
             repeated.push(async move {
                 let probe = self.renewed(members, probe).await?;
                 let cause = if is_observed {
-                    self.explain_probe(members, &probe, error).await?
+                    self.observer.explain_probe(members, &probe, error).await?
                 } else {
-                    self.unknown_cause(probe.attempt().await.err()?.to_string())
+                    self.observer
+                        .unknown_cause(probe.attempt().await.err()?.to_string())
                 };
                 // A container that has just ended is no fault.
                 self.renewed(members, &probe).await?;
@@ -383,6 +426,7 @@ impl Controller {
     async fn renewed(&self, members: &AskedMembers, probe: &Probe) -> Option<Probe> {
         if let Some(source) = probe.sandbox() {
             let now = self
+                .sandboxes
                 .open_sandbox(&probe.network, source.endpoint)
                 .await
                 .ok()??;

@@ -1,5 +1,7 @@
 //! `weft policy denied`: asks all nodes for the flows without a permission.
 
+use std::sync::Arc;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
@@ -8,8 +10,11 @@ use weft_core::{
     policy::{NetworkDenials, NetworkPolicy},
 };
 
-use super::calls::DiagnosisQuery;
-use crate::{Controller, ControllerError};
+use super::{
+    DiagnosisInputs,
+    calls::{DiagnosisClient, DiagnosisQuery, collect_answers},
+};
+use crate::{Context, ControllerError, Policies};
 
 /// `GET /v1/policy/denied`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -21,18 +26,35 @@ pub struct DenialReport {
     pub silent: Vec<SilentMember>,
 }
 
-impl Controller {
-    /// Lists the denied flows of one network, or of all.
-    pub async fn denials(&self, network: Option<&str>) -> Result<DenialReport, ControllerError> {
+/// Collects the denied flows of all nodes.
+pub(crate) struct DenialCollector {
+    context: Context,
+    policies: Arc<Policies>,
+    client: Arc<DiagnosisClient>,
+}
+
+impl DenialCollector {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            policies: inputs.policies.clone(),
+            client: client.clone(),
+        })
+    }
+
+    pub(crate) async fn denials(
+        &self,
+        network: Option<&str>,
+    ) -> Result<DenialReport, ControllerError> {
         let mut records = self.context.one_network_or_all(network).await?;
         records.retain(|record| NetworkPolicy::of(record).is_active());
         if records.is_empty() {
             return Ok(DenialReport::default());
         }
-        let members = self.asked_members().await?;
+        let members = self.client.asked_members().await?;
         let query = DiagnosisQuery::Denials(records.iter().map(|record| record.id).collect());
-        let ask = |member| self.ask::<Vec<NetworkDenials>>(member, &query);
-        let (answers, silent) = Self::collect_answers(&members, ask).await;
+        let ask = |member| self.client.ask::<Vec<NetworkDenials>>(member, &query);
+        let (answers, silent) = collect_answers(&members, ask).await;
         let mut reports: Vec<_> = answers.into_values().flatten().collect();
         let mut networks = Vec::new();
         for record in records {

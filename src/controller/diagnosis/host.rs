@@ -5,9 +5,11 @@ use std::{
     io,
     net::IpAddr,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
+use futures_util::future::OptionFuture;
 use nix::sys::{
     resource::{Resource, getrlimit},
     statvfs::{FsFlags, statvfs},
@@ -20,16 +22,22 @@ use weft_core::{
         host::{DiskFacts, HostFacts, LimitedTable, TableUsage, link_finding},
     },
     membership::MemberStatus,
-    model::{Family, NodeId, Port, PortProtocol},
-    overlay::{TunnelSettings, is_encrypted, wireguard_address},
+    model::{Family, Name, NetworkRecord, NodeId, Port, PortProtocol},
+    overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted, wireguard_address},
     paths::PairRoute,
     tables::WIREGUARD,
 };
 use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
-use weft_transport::{clock, host_address::is_own};
+use weft_driver::{Registry, TunnelRequest};
+use weft_store::Store;
+use weft_transport::{Handle, clock, host_address::is_own};
 
-use super::firewall::{self, FirewallError};
-use crate::{Controller, ControllerError};
+use super::{
+    DaemonListeners, DiagnosisInputs,
+    firewall::{self, FirewallError},
+    gossip_faults::GossipFaults,
+};
+use crate::{Context, ControllerError, context::OVERLAY};
 
 /// Time limit of `weft doctor` for the rules of the firewall: half of the time for which a client waits for its daemon.
 const DOCTOR_LIMIT: Duration = Duration::from_secs(15);
@@ -76,9 +84,31 @@ pub async fn check_host(setup: &HostSetup) -> Diagnosis {
     inspect(HostCheckPurpose::Doctor, setup, &closed).await.0
 }
 
-impl Controller {
+/// Reads the setup of this host, and measures its tunnels.
+pub(crate) struct HostInspector {
+    context: Context,
+    handle: Handle,
+    registry: Arc<Registry>,
+    data_file: Store,
+    gossip_faults: Arc<GossipFaults>,
+}
+
+impl HostInspector {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            registry: inputs.parts.registry.clone(),
+            data_file: inputs.parts.store.clone(),
+            gossip_faults: inputs
+                .context
+                .faults()
+                .register(GossipFaults::new(inputs.parts, inputs.sandbox_dns)),
+        })
+    }
+
     pub(super) async fn own_host(&self) -> Result<OwnHost, ControllerError> {
-        let handle = &self.parts.handle;
+        let handle = &self.handle;
         let own = handle.own_state().await?.identity;
         let others = handle.members().await?.into_iter();
         let others = others.filter(|member| !member.ours && member.state != MemberStatus::Left);
@@ -94,12 +124,12 @@ impl Controller {
                 .filter(|_| is_dialed)
                 .map(|record| record.endpoint.port()),
             address: Some(own.addr.ip()),
-            port: (self.diagnosis.listeners.get())
+            port: (self.gossip_faults.listeners.get())
                 .map_or(own.addr.port(), |listeners| listeners.port),
             peers: others.map(|member| member.addr.ip()).collect(),
             tunnel_ports: BTreeSet::new(),
             encrypted_ports: BTreeSet::new(),
-            data: self.parts.store.path().to_owned(),
+            data: self.data_file.path().to_owned(),
         };
         for network in self.overlay_networks().await? {
             let ports = if is_encrypted(&network.options) {
@@ -119,6 +149,44 @@ impl Controller {
             setup,
             wireguard_port,
         })
+    }
+
+    pub(crate) fn set_listeners(&self, listeners: DaemonListeners) {
+        self.gossip_faults.listeners.get_or_init(|| listeners);
+    }
+
+    pub(crate) async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
+        Ok(self
+            .own_host()
+            .await?
+            .inspect(HostCheckPurpose::Status)
+            .await
+            .0)
+    }
+
+    pub(super) async fn overlay_networks(&self) -> Result<Vec<NetworkRecord>, ControllerError> {
+        let mut networks = self.context.network_list().await?;
+        networks.retain(|network| network.driver.as_str() == OVERLAY);
+        Ok(networks)
+    }
+
+    /// Measures the tunnels of the overlay driver.
+    pub(crate) async fn measure_tunnels(
+        &self,
+        node: Option<NodeId>,
+        limit: usize,
+        depth: ProbeDepth,
+    ) -> Result<Vec<TunnelResult>, ControllerError> {
+        let request = TunnelRequest {
+            node,
+            limit,
+            depth,
+            slowdown: self.handle.slowdown().await?,
+        };
+        let overlay = Name::new(OVERLAY).expect("letters are a name");
+        let driver = self.registry.driver(&overlay);
+        let measured = driver.as_ref().map(|it| it.measure_tunnels(request));
+        Ok(OptionFuture::from(measured).await.unwrap_or_default())
     }
 }
 

@@ -25,9 +25,9 @@ use weft_transport::host_address::is_own;
 
 use super::{
     host::{HostCheckPurpose, OwnHost, tcp, udp},
-    observation::{ObservedPlace, REPEAT_EVERY},
+    observation::{ObservedPlace, PacketObserver, REPEAT_EVERY},
 };
-use crate::{Controller, ControllerError, context::OVERLAY, networks::encryption};
+use crate::{ControllerError, context::OVERLAY, networks::encryption};
 
 /// Time after which the process of WireGuard counts as hung.
 const WIREGUARD_WITHIN: Duration = Duration::from_secs(2);
@@ -53,21 +53,21 @@ pub(super) enum HostSubject {
     Published(Port),
 }
 
-impl Controller {
+impl PacketObserver {
     /// Returns the inside of WireGuard if the packets pass it, and the host.
     pub(super) async fn host_places(
         &self,
         flow: &HostFlow,
         is_client: bool,
     ) -> Result<Vec<ObservedPlace>, ControllerError> {
-        let handle = &self.parts.handle;
+        let handle = &self.handle;
         let members = handle.members().await?;
         let peer = members.iter().find(|member| member.node == flow.peer);
         let (Some(peer), Ok(inspector)) = (peer.map(|peer| peer.addr), Inspector::open(None).await)
         else {
             return Ok(Vec::new());
         };
-        let host = self.own_host().await?;
+        let host = self.host.own_host().await?;
         let facts = host.inspect(HostCheckPurpose::Status).await.1;
         let wireguard = handle.record(WIREGUARD, flow.peer).await?;
         let wireguard = wireguard.map(|record| record.endpoint.port());
@@ -165,7 +165,7 @@ impl Controller {
 
     /// Sends packets to all ports of the other node, so that one remedy opens all that a rule closes. Their fate is in the trace.
     pub(super) async fn stimulate(&self, flow: &HostFlow) {
-        let members = self.parts.handle.members().await.unwrap_or_default();
+        let members = self.handle.members().await.unwrap_or_default();
         let peer = members.iter().find(|member| member.node == flow.peer);
         let Some(peer) = peer.filter(|_| flow.is_active) else {
             return;
@@ -184,9 +184,10 @@ impl Controller {
         let _traced = tokio::join!(
             timeout(
                 ONE_ROUND,
-                self.measure_tunnels(Some(flow.peer), usize::MAX, ProbeDepth::Quick)
+                self.host
+                    .measure_tunnels(Some(flow.peer), usize::MAX, ProbeDepth::Quick)
             ),
-            self.parts.tls.node_at(peer.addr, REPEAT_EVERY),
+            self.tls.node_at(peer.addr, REPEAT_EVERY),
             datagram,
         );
     }
@@ -199,12 +200,9 @@ impl Controller {
             return None;
         };
         let overlay = Name::new(OVERLAY).ok()?;
-        timeout(
-            WIREGUARD_WITHIN,
-            encryption::view(&self.parts.registry, &overlay),
-        )
-        .await
-        .err()?;
+        timeout(WIREGUARD_WITHIN, encryption::view(&self.registry, &overlay))
+            .await
+            .err()?;
         let node = self.context.own_name();
         let text =
             format!("the process weft-wireguard of {node} does not respond, and will be replaced");

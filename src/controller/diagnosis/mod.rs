@@ -8,6 +8,7 @@ mod cluster;
 mod connections;
 mod denials;
 mod firewall;
+mod gossip_faults;
 mod host;
 mod host_flows;
 mod membership;
@@ -26,28 +27,35 @@ mod verify;
 
 use std::{
     net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Weak},
 };
 
-use tokio::sync::Semaphore;
-use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject},
-    model::Name,
-};
+use futures_util::future::BoxFuture;
+use serde::Serialize;
 use weft_dns::SandboxDns;
-use weft_driver::{DataplaneHealth, Registry};
-use weft_transport::{Handle, streams::Tls};
 
-use self::{arrivals::ArrivalRecorder, observation::OBSERVATIONS_MAX, sandboxes::ProbeServers};
+use self::{
+    arrivals::ChangeMonitor,
+    calls::{DiagnosisClient, DiagnosisQuery},
+    cluster::ClusterSurvey,
+    connections::ConnectionChecks,
+    denials::DenialCollector,
+    host::HostInspector,
+    node::NodeDoctor,
+    observation::PacketObserver,
+    peers::PeerChecks,
+    published::PortChecks,
+    sandboxes::ProbeSandboxes,
+    trace::ConnectionTracer,
+    verify::ReplicaVerifier,
+};
 use crate::{
-    Dependencies,
-    context::{
-        OVERLAY,
-        faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
-    },
+    Context, ControllerError, Dependencies, DriverReports, EngineEndpoints, EntryPublisher,
+    MemberDirectory, Networks, Policies, Services, TrustServices, feature::NetworkFeatures,
+    status::StatusReporter,
 };
 
+pub(super) use self::calls::DiagnosisAnswers;
 pub use self::{
     arrivals::ChangeSpread,
     changes::{ClusterChange, ClusterChanges},
@@ -61,65 +69,6 @@ pub use self::{
     node::{engine_findings, kernel_finding},
 };
 
-/// The state of a node's diagnosis.
-pub(super) struct DiagnosisState {
-    handle: Handle,
-    tls: Tls,
-    registry: Arc<Registry>,
-    sandbox_dns: SandboxDns,
-    listeners: OnceLock<DaemonListeners>,
-    sockets: OnceLock<Vec<PathBuf>>,
-    arrivals: ArrivalRecorder,
-    servers: ProbeServers,
-    observations: Semaphore,
-}
-
-impl DiagnosisState {
-    pub(super) fn new(parts: &Dependencies, sandbox_dns: &SandboxDns) -> Self {
-        Self {
-            handle: parts.handle.clone(),
-            tls: parts.tls.clone(),
-            registry: parts.registry.clone(),
-            sandbox_dns: sandbox_dns.clone(),
-            listeners: OnceLock::new(),
-            sockets: OnceLock::new(),
-            arrivals: ArrivalRecorder::default(),
-            servers: ProbeServers::default(),
-            observations: Semaphore::new(OBSERVATIONS_MAX),
-        }
-    }
-
-    fn is_dataplane_enabled(&self) -> bool {
-        let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let overlay = self.registry.driver(&overlay);
-        let health = overlay.and_then(|driver| driver.dataplane_health());
-        health.is_some_and(|health| health != DataplaneHealth::Disabled)
-    }
-}
-
-/// The faults of gossip and DNS. Their packages do not know the registry.
-impl FaultSource for DiagnosisState {
-    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
-        let FaultInputs { members, stats, .. } = inputs;
-        let Some(own) = members.iter().find(|named| named.member.ours) else {
-            return known_faults(Vec::new());
-        };
-        let address = own.member.addr;
-        let mut faults = membership::of(stats, &self.tls.stats(), address, members);
-        let server = self.listeners.get().and_then(|listeners| listeners.dns);
-        let names = self.sandbox_dns.status(server);
-        if let Some(problem) = names.and_then(|names| names.problem()) {
-            faults.push(FaultCode::Names.problem(FaultSubject::ThisNode, problem));
-        }
-        if self.is_dataplane_enabled() {
-            let plan = self.handle.path_plan().borrow().clone();
-            faults.extend(membership::other_family(address, members, &plan));
-        }
-        faults.extend(membership::away(members));
-        known_faults(faults)
-    }
-}
-
 /// The sockets of the daemon.
 #[derive(Clone, Copy)]
 pub struct DaemonListeners {
@@ -127,4 +76,115 @@ pub struct DaemonListeners {
     pub port: u16,
     /// The DNS server.
     pub dns: Option<SocketAddr>,
+}
+
+/// The parts of the controller that the diagnosis reads. Each of its own parts keeps only those that it uses.
+pub(super) struct DiagnosisInputs<'a> {
+    pub(super) parts: &'a Dependencies,
+    pub(super) context: &'a Context,
+    pub(super) members: &'a MemberDirectory,
+    pub(super) trust: &'a Arc<TrustServices>,
+    pub(super) networks: &'a Networks,
+    pub(super) publisher: &'a EntryPublisher,
+    pub(super) engine: &'a EngineEndpoints,
+    pub(super) services: &'a Services,
+    pub(super) policies: &'a Arc<Policies>,
+    pub(super) features: &'a NetworkFeatures,
+    pub(super) drivers: &'a DriverReports,
+    pub(super) sandbox_dns: &'a SandboxDns,
+    pub(super) reporter: &'a Arc<StatusReporter>,
+}
+
+/// Connects the parts of the diagnosis, and passes each question to one of them.
+pub(super) struct Diagnostics {
+    client: Arc<DiagnosisClient>,
+    pub(super) host: Arc<HostInspector>,
+    sandboxes: Arc<ProbeSandboxes>,
+    observer: Arc<PacketObserver>,
+    ports: Arc<PortChecks>,
+    pub(super) doctor: Arc<NodeDoctor>,
+    pub(super) survey: Arc<ClusterSurvey>,
+    pub(super) tracer: Arc<ConnectionTracer>,
+    pub(super) verifier: Arc<ReplicaVerifier>,
+    pub(super) denied: Arc<DenialCollector>,
+    pub(super) changes: Arc<ChangeMonitor>,
+}
+
+impl Diagnostics {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>) -> Arc<Self> {
+        Arc::new_cyclic(|own: &Weak<Self>| {
+            let client = DiagnosisClient::new(inputs, own.clone());
+            let host = HostInspector::new(inputs);
+            let sandboxes = ProbeSandboxes::new(inputs);
+            let observer = PacketObserver::new(inputs, &client, &host, &sandboxes);
+            let peers = PeerChecks::new(inputs, &host, &observer);
+            let ports = PortChecks::new(inputs, &client, &host, &sandboxes, &observer);
+            let connections = ConnectionChecks::new(inputs, &client, &sandboxes, &observer);
+            let doctor = NodeDoctor::new(inputs, &client, &host, &peers, &ports, &connections);
+            let survey = ClusterSurvey::new(inputs, &client, &peers, &doctor);
+            let tracer =
+                ConnectionTracer::new(inputs, &client, &host, &sandboxes, &observer, &peers);
+            let verifier = ReplicaVerifier::new(inputs, &client);
+            let denied = DenialCollector::new(inputs, &client);
+            let changes = ChangeMonitor::new(inputs, &client);
+            Self {
+                client,
+                host,
+                sandboxes,
+                observer,
+                ports,
+                doctor,
+                survey,
+                tracer,
+                verifier,
+                denied,
+                changes,
+            }
+        })
+    }
+}
+
+impl DiagnosisAnswers for Diagnostics {
+    fn answer<'a>(&'a self, query: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, String>> {
+        fn encode(answer: Result<impl Serialize, ControllerError>) -> Result<Vec<u8>, String> {
+            let answer = answer.map_err(|error| error.to_string())?;
+            serde_json::to_vec(&answer).map_err(|error| error.to_string())
+        }
+        Box::pin(async move {
+            match serde_json::from_slice(query).map_err(|error| error.to_string())? {
+                DiagnosisQuery::Report {
+                    tunnels,
+                    depth,
+                    pairs,
+                } => encode(self.doctor.report(tunnels, depth, pairs).await),
+                DiagnosisQuery::Serve { network, endpoints } => {
+                    encode(self.sandboxes.serve_probes(network, &endpoints).await)
+                }
+                DiagnosisQuery::ProbePorts {
+                    node,
+                    ports,
+                    is_redirected,
+                } => encode(self.ports.probe_member(node, &ports, is_redirected).await),
+                DiagnosisQuery::AwayAt(node) => {
+                    encode(self.client.asked_members().await.map(|members| {
+                        let away = members.get(&node).filter(|member| member.is_away());
+                        away.and_then(|member| Some(member.listed.as_ref()?.member.addr))
+                    }))
+                }
+                DiagnosisQuery::Observe(observation) => {
+                    encode(Box::pin(self.observer.observe(&observation)).await)
+                }
+                DiagnosisQuery::TracePort(port) => {
+                    encode(Box::pin(self.ports.trace_port(port)).await)
+                }
+                DiagnosisQuery::PathEnd(query) => encode(self.tracer.answer_end(&query).await),
+                DiagnosisQuery::Replica => encode(self.verifier.summarise_replica().await),
+                DiagnosisQuery::Entries(table) => encode(self.verifier.hash_entries(table).await),
+                DiagnosisQuery::Arrivals => encode(Ok(self.changes.own_arrivals().await)),
+                DiagnosisQuery::Denials(networks) => {
+                    encode(self.denied.own_denials(&networks).await)
+                }
+            }
+        })
+    }
 }

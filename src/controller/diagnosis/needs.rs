@@ -8,18 +8,18 @@ use weft_core::{
     model::Name,
 };
 
-use super::calls::AskedMembers;
-use crate::{BlockUsage, Controller, ControllerError, StatusView, SubnetUsage, ipam::NetworkIpam};
+use super::{calls::AskedMembers, node::NodeDoctor};
+use crate::{BlockUsage, ControllerError, StatusView, SubnetUsage, ipam::NetworkIpam};
 
 /// Time limit for the answer of the leader. Overload extends it.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
 
-impl Controller {
+impl NodeDoctor {
     /// Returns the problem if this node knows a leader that does not confirm its majority.
     pub(super) async fn leader_finding(&self) -> Result<Option<Finding>, ControllerError> {
-        let limit = LEADER_WITHIN * self.parts.handle.slowdown().await?;
+        let limit = LEADER_WITHIN * self.handle.slowdown().await?;
         let late = |_elapsed| Ok(Some("the leader does not answer in time".to_owned()));
-        let problem = timeout(limit, self.check_leader())
+        let problem = timeout(limit, self.reporter.check_leader())
             .await
             .unwrap_or_else(late)?;
         Ok(problem.map(|text| Check::Leader.problem(text)))
@@ -53,7 +53,7 @@ impl Controller {
 
     /// Returns the files that another program has removed or replaced.
     pub(super) async fn file_findings(&self) -> Result<Vec<Finding>, ControllerError> {
-        let sockets = self.diagnosis.sockets.get().cloned().unwrap_or_default();
+        let sockets = self.sockets.get().cloned().unwrap_or_default();
         let checked = self.store.access(move |store| {
             let file = store.path().display();
             let is_lost = matches!(store.path().try_exists(), Ok(false)) || store.is_copy()?;

@@ -1,6 +1,10 @@
 //! The findings of this node. It measures first, and then observes the probes that have failed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 
 use futures_util::future::{OptionFuture, join_all};
 use serde::{Deserialize, Serialize};
@@ -11,23 +15,27 @@ use weft_core::{
         cluster::{NodeReport, tunnel_findings},
         failures::{self, ProbeFailure},
     },
-    model::{Name, NetworkRecord, NodeId},
+    model::{Name, NodeId},
     overlay::{ProbeDepth, TunnelResult},
 };
 use weft_dataplane::Missing;
-use weft_driver::TunnelRequest;
-use weft_transport::clock;
+use weft_raft::Raft;
+use weft_transport::{Handle, clock, streams::Tls};
 
 use super::{
-    DaemonListeners,
-    calls::AskedMembers,
-    host::{HostCheckPurpose, OwnHost},
+    DiagnosisInputs,
+    calls::{AskedMembers, DiagnosisClient},
+    connections::ConnectionChecks,
+    host::{HostCheckPurpose, HostInspector, OwnHost},
     needs::missing_leader,
-    published::PublishedPort,
+    peers::PeerChecks,
+    published::{PortChecks, PublishedPort},
 };
 use crate::{
-    Controller, ControllerError, DataplaneReadiness, EngineView, StatusView, context::OVERLAY,
-    status::NodeInspection,
+    Context, ControllerError, DataplaneReadiness, DriverReports, EngineEndpoints, EngineView,
+    Networks, Services, StatusView, TrustServices,
+    context::local_store::LocalStore,
+    status::{NodeInspection, StatusReporter},
 };
 
 /// Number of measured tunnels up to which each gets enough probes to show packet loss.
@@ -62,22 +70,63 @@ struct Measured {
     diagnosis: Diagnosis,
 }
 
-impl Controller {
-    /// Must be called before the node answers requests.
-    #[doc(hidden)]
-    pub fn set_listeners(&self, listeners: DaemonListeners) {
-        self.diagnosis.listeners.get_or_init(|| listeners);
+/// Combines all checks of this node.
+pub(crate) struct NodeDoctor {
+    pub(super) context: Context,
+    pub(super) handle: Handle,
+    raft: Raft,
+    tls: Tls,
+    pub(super) store: LocalStore,
+    trust: Arc<TrustServices>,
+    pub(super) networks: Networks,
+    engine: EngineEndpoints,
+    services: Services,
+    drivers: DriverReports,
+    pub(super) reporter: Arc<StatusReporter>,
+    client: Arc<DiagnosisClient>,
+    host: Arc<HostInspector>,
+    peers: Arc<PeerChecks>,
+    ports: Arc<PortChecks>,
+    connections: Arc<ConnectionChecks>,
+    pub(super) sockets: OnceLock<Vec<PathBuf>>,
+}
+
+impl NodeDoctor {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        client: &Arc<DiagnosisClient>,
+        host: &Arc<HostInspector>,
+        peers: &Arc<PeerChecks>,
+        ports: &Arc<PortChecks>,
+        connections: &Arc<ConnectionChecks>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            raft: inputs.parts.raft.clone(),
+            tls: inputs.parts.tls.clone(),
+            store: LocalStore::new(&inputs.parts.store),
+            trust: inputs.trust.clone(),
+            networks: inputs.networks.clone(),
+            engine: inputs.engine.clone(),
+            services: inputs.services.clone(),
+            drivers: inputs.drivers.clone(),
+            reporter: inputs.reporter.clone(),
+            client: client.clone(),
+            host: host.clone(),
+            peers: peers.clone(),
+            ports: ports.clone(),
+            connections: connections.clone(),
+            sockets: OnceLock::new(),
+        })
     }
 
-    /// Sets the files of the sockets that container runtimes need.
-    #[doc(hidden)]
-    pub fn set_socket_files(&self, sockets: Vec<std::path::PathBuf>) {
-        self.diagnosis.sockets.get_or_init(|| sockets);
+    pub(crate) fn set_socket_files(&self, sockets: Vec<PathBuf>) {
+        self.sockets.get_or_init(|| sockets);
     }
 
-    /// Runs all checks of this node.
-    pub async fn diagnose(&self) -> Result<Diagnosis, ControllerError> {
-        let members = self.asked_members().await?;
+    pub(crate) async fn diagnose(&self) -> Result<Diagnosis, ControllerError> {
+        let members = self.client.asked_members().await?;
         let examined = self.examine(
             HostCheckPurpose::Doctor,
             usize::MAX,
@@ -117,23 +166,6 @@ impl Controller {
         Ok(diagnosis)
     }
 
-    /// Runs the checks of the host, which `weft status` needs on top of [`Self::status`].
-    #[doc(hidden)]
-    pub async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
-        Ok(self
-            .own_host()
-            .await?
-            .inspect(HostCheckPurpose::Status)
-            .await
-            .0)
-    }
-
-    pub(super) async fn overlay_networks(&self) -> Result<Vec<NetworkRecord>, ControllerError> {
-        let mut networks = self.context.network_list().await?;
-        networks.retain(|network| network.driver.as_str() == OVERLAY);
-        Ok(networks)
-    }
-
     pub(super) async fn cluster_overview(
         &self,
         members: &AskedMembers,
@@ -141,8 +173,9 @@ impl Controller {
         let down = members.iter().filter(|(_, member)| !member.is_alive());
         let observed = down
             .take(OBSERVED_MAX)
-            .map(|(node, _)| self.explain_streams(members, *node));
-        let (absent, failures) = tokio::join!(self.contact_absent(members), join_all(observed));
+            .map(|(node, _)| self.peers.explain_streams(members, *node));
+        let (absent, failures) =
+            tokio::join!(self.peers.contact_absent(members), join_all(observed));
         let present = members.values().filter(|member| member.is_alive());
         let present: Vec<&Name> = present.map(|member| &member.name).collect();
         // Members with containers that answer have their own finding.
@@ -150,11 +183,7 @@ impl Controller {
             .iter()
             .filter(|(node, _)| members.get(node).is_some_and(|member| !member.is_away()));
         let down: Vec<AbsentMember> = down.map(|(_, member)| member.clone()).collect();
-        let leader = self
-            .parts
-            .raft
-            .leader()
-            .and_then(|leader| members.get(&leader));
+        let leader = self.raft.leader().and_then(|leader| members.get(&leader));
         let mut findings = absence::findings(
             &down,
             &present,
@@ -169,25 +198,6 @@ impl Controller {
         })
     }
 
-    /// Measures the tunnels of the overlay driver.
-    pub(crate) async fn measure_tunnels(
-        &self,
-        node: Option<NodeId>,
-        limit: usize,
-        depth: ProbeDepth,
-    ) -> Result<Vec<TunnelResult>, ControllerError> {
-        let request = TunnelRequest {
-            node,
-            limit,
-            depth,
-            slowdown: self.parts.handle.slowdown().await?,
-        };
-        let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let driver = self.parts.registry.driver(&overlay);
-        let measured = driver.as_ref().map(|it| it.measure_tunnels(request));
-        Ok(OptionFuture::from(measured).await.unwrap_or_default())
-    }
-
     /// Answers the status of the cluster. Release 0.3.0 sends no `pairs`, and reads no failures.
     pub(super) async fn report(
         &self,
@@ -200,7 +210,7 @@ impl Controller {
         if pairs.is_some() {
             return Ok(answer);
         }
-        let (report, _) = answer.own_findings(&self.asked_members().await?);
+        let (report, _) = answer.own_findings(&self.client.asked_members().await?);
         Ok(ProbedReport {
             report,
             failures: None,
@@ -214,8 +224,8 @@ impl Controller {
         depth: ProbeDepth,
         pairs: usize,
     ) -> Result<ProbedReport, ControllerError> {
-        let members = self.asked_members().await?;
-        let host = self.own_host().await?;
+        let members = self.client.asked_members().await?;
+        let host = self.host.own_host().await?;
         let measured = Box::pin(self.measure(&members, &host, tunnels, depth, pairs));
         let (measured, ()) = tokio::try_join!(measured, self.drivers.check_new_plugins())?;
         let Measured {
@@ -237,7 +247,7 @@ impl Controller {
             view,
             members: listed,
             faults,
-        } = self.inspect().await?;
+        } = self.reporter.inspect().await?;
         let reported = faults.into_iter().map(Finding::from);
         // The measurement above is newer.
         findings.extend(reported.filter(|finding| finding.check != Check::Tunnels));
@@ -274,21 +284,21 @@ impl Controller {
         let mut services = Vec::new();
         let mut with_ports = Vec::new();
         if pairs > 0 {
-            with_ports = self.overlay_networks().await?;
+            with_ports = self.host.overlay_networks().await?;
             with_ports.retain(|network| self.services.serves_ports(network.id));
             for network in &with_ports {
                 services.extend(self.services.list(Some(network.name.as_str())).await?);
             }
         }
         let (tunnels, attempts, ports, leader, hung) = tokio::join!(
-            self.measure_tunnels(None, tunnels, depth),
-            Box::pin(self.probe_connections(members, pairs)),
-            self.probe_ports(members, host, &services),
+            self.host.measure_tunnels(None, tunnels, depth),
+            Box::pin(self.connections.probe_connections(members, pairs)),
+            self.ports.probe_ports(members, host, &services),
             OptionFuture::from((pairs > 0).then(|| self.leader_finding())),
             join_all(
                 with_ports
                     .iter()
-                    .map(|network| self.check_port_process(network.id))
+                    .map(|network| self.ports.check_port_process(network.id))
             ),
         );
         let tunnels = tunnels?;
@@ -299,7 +309,7 @@ impl Controller {
             .collect();
         // In a large cluster, few nodes have a budget, so few observe the same fault.
         let limit = if pairs > 0 { OBSERVED_MAX } else { 0 };
-        let blocked = OptionFuture::from((pairs > 0).then(|| self.parts.handle.status()))
+        let blocked = OptionFuture::from((pairs > 0).then(|| self.handle.status()))
             .await
             .transpose()?;
         let blocked = blocked.iter().map(|status| &status.stats.blocked_udp);
@@ -313,22 +323,23 @@ impl Controller {
         let unobserved = blocked.iter().filter(|_| behind.is_disjoint(&blocked));
         let (of_tunnels, of_datagrams, of_streams, of_connections, mut failures) = tokio::join!(
             join_all(faulty.iter().take(limit).map(|tunnel| {
-                self.explain_tunnel(members, tunnel, blocked.contains(&tunnel.node))
+                self.peers
+                    .explain_tunnel(members, tunnel, blocked.contains(&tunnel.node))
             })),
             join_all(
                 unobserved
                     .take(1)
-                    .map(|node| self.explain_datagrams(members, *node))
+                    .map(|node| self.peers.explain_datagrams(members, *node))
             ),
             join_all(
                 attempts
                     .unreachable
                     .iter()
                     .take(limit)
-                    .map(|node| self.explain_streams(members, *node))
+                    .map(|node| self.peers.explain_streams(members, *node))
             ),
-            Box::pin(self.explain_connections(members, &attempts)),
-            Box::pin(self.explain_ports(members, &ports)),
+            Box::pin(self.connections.explain_connections(members, &attempts)),
+            Box::pin(self.ports.explain_ports(members, &ports)),
         );
         let of_hosts = [of_tunnels, of_datagrams, of_streams].into_iter();
         failures.extend(of_hosts.flatten().flatten().chain(of_connections));
@@ -350,7 +361,7 @@ impl Controller {
 
     /// A node renews its certificate after two thirds of its lifetime.
     fn certificate_finding(&self, view: &StatusView) -> Option<Finding> {
-        let validity = self.parts.tls.validity();
+        let validity = self.tls.validity();
         let now = clock::wall()
             .0
             .saturating_add_signed(view.runtime.stats.clocks.correction());
@@ -365,6 +376,23 @@ impl Controller {
                 "the certificate of this node expires in {hours} h, and was not renewed: the node must reach a leader before that"
             ))
         })
+    }
+
+    pub(crate) async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
+        let measured = self
+            .host
+            .measure_tunnels(None, usize::MAX, ProbeDepth::Reachability);
+        let blocked = measured.await?.into_iter().filter(|it| it.is_blocked());
+        let nodes: BTreeSet<NodeId> = blocked.map(|it| it.node).collect();
+        if nodes.is_empty() {
+            return Ok(None);
+        }
+        let names = self.trust.client.names_of(nodes).await?;
+        let names: Vec<&str> = names.iter().map(Name::as_str).collect();
+        Ok(Some(format!(
+            "containers of this node cannot reach those of {}: `weft doctor` looks for the cause",
+            names.join(", ")
+        )))
     }
 }
 

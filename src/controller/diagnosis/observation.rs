@@ -1,6 +1,6 @@
 //! Traces the packets of a failed probe in the namespaces of both nodes, while the probe is repeated.
 
-use std::{io, net::IpAddr, pin::pin, time::Duration};
+use std::{io, net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{
     StreamExt,
@@ -8,7 +8,10 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, interval_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, interval_at},
+};
 use weft_core::{
     diagnosis::{
         Check,
@@ -19,13 +22,18 @@ use weft_core::{
     overlay::ComparedItem,
 };
 use weft_dataplane::{Inspector, link_name};
+use weft_driver::Registry;
+use weft_transport::{Handle, streams::Tls};
 
 use super::{
-    calls::{AskedMembers, DiagnosisQuery},
+    DiagnosisInputs,
+    calls::{AskedMembers, DiagnosisClient, DiagnosisQuery},
+    host::HostInspector,
     host_flows::HostFlow,
     rule_texts::{self, LegacyCounters},
+    sandboxes::ProbeSandboxes,
 };
-use crate::{Controller, ControllerError, context::OVERLAY};
+use crate::{Context, ControllerError, Services, context::OVERLAY};
 
 /// Duration of a trace, and the interval at which the probe is repeated meanwhile.
 const WINDOW: Duration = Duration::from_millis(1_200);
@@ -66,7 +74,39 @@ pub(super) struct ObservedPlace {
     pub(super) facts: PlaceFacts,
 }
 
-impl Controller {
+/// Finds the place at which the packets of a probe end.
+pub(crate) struct PacketObserver {
+    pub(super) context: Context,
+    pub(super) handle: Handle,
+    pub(super) tls: Tls,
+    pub(super) registry: Arc<Registry>,
+    services: Services,
+    client: Arc<DiagnosisClient>,
+    pub(super) host: Arc<HostInspector>,
+    sandboxes: Arc<ProbeSandboxes>,
+    pub(super) observations: Semaphore,
+}
+
+impl PacketObserver {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        client: &Arc<DiagnosisClient>,
+        host: &Arc<HostInspector>,
+        sandboxes: &Arc<ProbeSandboxes>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            tls: inputs.parts.tls.clone(),
+            registry: inputs.parts.registry.clone(),
+            services: inputs.services.clone(),
+            client: client.clone(),
+            host: host.clone(),
+            sandboxes: sandboxes.clone(),
+            observations: Semaphore::new(OBSERVATIONS_MAX),
+        })
+    }
+
     /// Observes both ends of a probe, and returns the cause of its failure. `None` if the packets were seen everywhere.
     pub(super) async fn find_cause(
         &self,
@@ -77,7 +117,10 @@ impl Controller {
         let of_other = other_end.map(|(node, observation)| async move {
             let member = members.get(&node)?;
             let query = DiagnosisQuery::Observe(Box::new(observation.clone()));
-            let answer = self.ask_within(member, &query, REPORTED_WITHIN).await;
+            let answer = self
+                .client
+                .ask_within(member, &query, REPORTED_WITHIN)
+                .await;
             Some(answer.unwrap_or_else(|error| {
                 let reason = format!(
                     "{} cannot be asked: {}",
@@ -101,7 +144,7 @@ impl Controller {
         &self,
         observation: &Observation,
     ) -> Result<Vec<PlaceReport>, ControllerError> {
-        let Ok(_permit) = self.diagnosis.observations.try_acquire() else {
+        let Ok(_permit) = self.observations.try_acquire() else {
             return Ok(vec![self.own_untraced("too many traces run")]);
         };
         let mut places = Vec::new();
@@ -139,7 +182,10 @@ impl Controller {
             known_senders: Vec::new(),
         };
         let mut places = Vec::new();
-        let sandbox = OptionFuture::from(flow.endpoint.map(|id| self.open_sandbox(&network, id)));
+        let sandbox = OptionFuture::from(
+            flow.endpoint
+                .map(|id| self.sandboxes.open_sandbox(&network, id)),
+        );
         if let Some(mut sandbox) = sandbox.await.transpose()?.flatten() {
             let interface = sandbox.interface().await.ok().flatten();
             sandbox.expected.peer_mac = flow.peer_mac;
@@ -160,7 +206,7 @@ impl Controller {
             });
         }
         if !flow.is_local
-            && let Some((path, inspector)) = self.open_network(network.id).await
+            && let Some((path, inspector)) = self.sandboxes.open_network(network.id).await
         {
             let name = format!("the namespace of network {} on {node}", network.name);
             let client = if is_client { flow.own } else { flow.peer };
@@ -181,7 +227,7 @@ impl Controller {
         let driver = OVERLAY
             .parse()
             .ok()
-            .and_then(|name| self.parts.registry.driver(&name));
+            .and_then(|name| self.registry.driver(&name));
         let view = OptionFuture::from(driver.as_ref().map(|driver| driver.dataplane(network)));
         let mut compared = view
             .await

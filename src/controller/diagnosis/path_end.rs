@@ -28,8 +28,9 @@ use weft_dns as dns;
 use super::{
     firewall::{self, FirewallError},
     probe::{PROBE_WITHIN, Probe, ProbeKind, ProbeServer, ProbeSource},
+    trace::ConnectionTracer,
 };
-use crate::{Controller, ControllerError};
+use crate::ControllerError;
 
 /// Number of pings within the time limit of a probe.
 const PINGS: u32 = 3;
@@ -42,7 +43,7 @@ struct InspectedSandbox {
     unread: Option<FirewallError>,
 }
 
-impl Controller {
+impl ConnectionTracer {
     pub(super) async fn inspect_end(&self, query: &EndQuery) -> Result<EndFacts, ControllerError> {
         let network = self.context.network_by_id(query.own.network).await?;
         let own = self
@@ -70,8 +71,9 @@ impl Controller {
         let (sandbox, kernel, tunnels, host) = tokio::try_join!(
             Box::pin(self.inspect_sandbox(&network, query)),
             self.inspect_kernel(&network, query),
-            self.measure_tunnels(Some(query.peer_node), usize::MAX, ProbeDepth::Thorough),
-            Box::pin(self.check_own_host()),
+            self.host
+                .measure_tunnels(Some(query.peer_node), usize::MAX, ProbeDepth::Thorough),
+            Box::pin(self.host.check_own_host()),
         )?;
         let used = (
             TunnelSettings::port_of(&network),
@@ -119,13 +121,19 @@ impl Controller {
         if tunnel.is_none() && error.is_none() {
             return None;
         }
-        let members = self.asked_members().await.ok()?;
+        let members = self.client.asked_members().await.ok()?;
         if let Some(tunnel) = tunnel {
-            return Some(self.explain_tunnel(&members, tunnel, false).await?.cause);
+            return Some(
+                self.peers
+                    .explain_tunnel(&members, tunnel, false)
+                    .await?
+                    .cause,
+            );
         }
         let probe = Probe {
             source: ProbeSource::Container(
-                self.open_sandbox(&network, query.own.id)
+                self.sandboxes
+                    .open_sandbox(&network, query.own.id)
                     .await
                     .ok()??
                     .into(),
@@ -139,7 +147,7 @@ impl Controller {
             },
         };
         let error = io::Error::other(error?);
-        let cause = self.explain_probe(&members, &probe, &error).await;
+        let cause = self.observer.explain_probe(&members, &probe, &error).await;
         cause.filter(|cause| cause.text != error.to_string())
     }
 
@@ -168,7 +176,7 @@ impl Controller {
         network: &NetworkRecord,
         query: &EndQuery,
     ) -> Result<Option<KernelFacts>, ControllerError> {
-        let driver = self.parts.registry.driver(&network.driver);
+        let driver = self.registry.driver(&network.driver);
         let view = OptionFuture::from(driver.as_ref().map(|it| it.dataplane(network.id)));
         let Some(view) = view.await.flatten() else {
             return Ok(None);

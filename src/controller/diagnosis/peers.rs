@@ -1,6 +1,6 @@
 //! Faults between this node and others: tunnels, streams and datagrams that fail, and members that are down.
 
-use std::{collections::BTreeMap, io, net::SocketAddr};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
 
 use futures_util::future::join_all;
 use tokio::{net::TcpStream, time::timeout};
@@ -16,21 +16,50 @@ use weft_core::{
     overlay::TunnelResult,
     paths::TunnelPlan,
 };
-use weft_transport::streams::StreamError;
+use weft_transport::{
+    Handle,
+    streams::{Dialer, StreamError, Tls},
+};
 
 use super::{
+    DiagnosisInputs,
     calls::AskedMembers,
-    host::udp,
+    host::{HostInspector, udp},
     host_flows::{HostFlow, HostSubject},
-    observation::Observation,
+    observation::{Observation, PacketObserver},
     probe::PROBE_WITHIN,
 };
-use crate::Controller;
+use crate::Context;
 
 /// Number of members that are down and are contacted. Further ones are only listed.
 const CONTACTED_MAX: usize = 8;
 
-impl Controller {
+/// Explains the faults between this node and others.
+pub(crate) struct PeerChecks {
+    context: Context,
+    handle: Handle,
+    tls: Tls,
+    dialer: Dialer,
+    host: Arc<HostInspector>,
+    observer: Arc<PacketObserver>,
+}
+
+impl PeerChecks {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        host: &Arc<HostInspector>,
+        observer: &Arc<PacketObserver>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            tls: inputs.parts.tls.clone(),
+            dialer: inputs.parts.dialer.clone(),
+            host: host.clone(),
+            observer: observer.clone(),
+        })
+    }
+
     /// Observes a faulty tunnel. Without an exact cause, the check of the result is `Tunnels`.
     pub(super) async fn explain_tunnel(
         &self,
@@ -67,7 +96,7 @@ impl Controller {
     }
 
     async fn must_stay_closed(&self, port: u16) -> bool {
-        let host = self.own_host().await;
+        let host = self.host.own_host().await;
         host.is_ok_and(|host| host.closed_ports().contains(&udp(port)))
     }
 
@@ -97,7 +126,7 @@ impl Controller {
         peer: NodeId,
     ) -> Option<ProbeFailure> {
         // The packets of such a pair do not use the advertised addresses. The paths report its faults.
-        let plan = self.parts.handle.path_plan().borrow().clone();
+        let plan = self.handle.path_plan().borrow().clone();
         let has_tunnel = plan.tunnels.get(&peer).is_some_and(TunnelPlan::is_needed);
         let member = members.get(&peer).filter(|_| !has_tunnel)?;
         let address = member.listed.as_ref()?.member.addr;
@@ -107,7 +136,9 @@ impl Controller {
         let cause = match cause.filter(|cause| cause.is_exact() || answer == AddressAnswer::None) {
             Some(cause) if cause.is_exact() || member.is_alive() => cause,
             _ if answer == AddressAnswer::Member || !member.is_alive() => return None,
-            _ => self.unknown_cause(format!("{}: {answer}", member.name)),
+            _ => self
+                .observer
+                .unknown_cause(format!("{}: {answer}", member.name)),
         };
         let explains = if cause.is_exact() {
             &UNREACHABLE[..]
@@ -151,9 +182,9 @@ impl Controller {
     }
 
     pub(super) async fn contact(&self, node: NodeId, address: SocketAddr) -> AddressAnswer {
-        let address = self.parts.dialer.route(node, address);
+        let address = self.dialer.route(node, address);
         let connected = timeout(PROBE_WITHIN, TcpStream::connect(address));
-        match tokio::join!(connected, self.parts.tls.node_at(address, PROBE_WITHIN)) {
+        match tokio::join!(connected, self.tls.node_at(address, PROBE_WITHIN)) {
             (_, Ok(found)) if found == node => AddressAnswer::Member,
             (_, Ok(_)) => AddressAnswer::OtherNode,
             (_, Err(StreamError::ForeignCluster { .. })) => AddressAnswer::OtherCluster,
@@ -183,12 +214,13 @@ impl Controller {
             }),
         };
         let there = observation(self.context.node(), false);
-        self.find_cause(
-            members,
-            &observation(peer, true),
-            asks_peer.then_some((peer, &there)),
-        )
-        .await
+        self.observer
+            .find_cause(
+                members,
+                &observation(peer, true),
+                asks_peer.then_some((peer, &there)),
+            )
+            .await
     }
 
     fn between(

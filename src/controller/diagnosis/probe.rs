@@ -24,10 +24,9 @@ use super::{
     calls::AskedMembers,
     host::{tcp, udp},
     host_flows::{HostFlow, HostSubject},
-    observation::{InnerFlow, Observation, repeat_during},
+    observation::{InnerFlow, Observation, PacketObserver, repeat_during},
     sandboxes::OwnSandbox,
 };
-use crate::Controller;
 
 /// Time limit of a probe: longer than the first retransmission of TCP.
 pub(super) const PROBE_WITHIN: Duration = Duration::from_millis(1_500);
@@ -234,7 +233,7 @@ impl Probe {
     }
 }
 
-impl Controller {
+impl PacketObserver {
     /// Repeats a failed probe under observation. Returns `None` if it succeeds now.
     pub(super) async fn explain_probe(
         &self,

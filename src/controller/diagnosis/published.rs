@@ -29,18 +29,21 @@ use weft_core::{
 };
 use weft_dataplane::{Inspector, TransferServer, send_syn, transfer};
 use weft_transport::{
+    Handle,
     clock::entropy,
     host_address::{host_addresses, is_own},
 };
 
 use super::{
-    calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
-    host::OwnHost,
+    DiagnosisInputs,
+    calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisClient, DiagnosisQuery},
+    host::{HostInspector, OwnHost},
     host_flows::{HostFlow, HostSubject},
-    observation::{Observation, repeat_during},
+    observation::{Observation, PacketObserver, repeat_during},
     probe::{PROBE_WITHIN, outside},
+    sandboxes::ProbeSandboxes,
 };
-use crate::{Controller, ControllerError, Service};
+use crate::{Context, ControllerError, Service, Services};
 
 /// Numbers of the ports that are probed, and of the members that send.
 const PORTS_MAX: usize = 16;
@@ -92,7 +95,36 @@ impl PortServer {
     }
 }
 
-impl Controller {
+/// Probes and traces the published ports of this host.
+pub(crate) struct PortChecks {
+    pub(super) context: Context,
+    pub(super) handle: Handle,
+    pub(super) services: Services,
+    pub(super) client: Arc<DiagnosisClient>,
+    pub(super) host: Arc<HostInspector>,
+    pub(super) sandboxes: Arc<ProbeSandboxes>,
+    pub(super) observer: Arc<PacketObserver>,
+}
+
+impl PortChecks {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        client: &Arc<DiagnosisClient>,
+        host: &Arc<HostInspector>,
+        sandboxes: &Arc<ProbeSandboxes>,
+        observer: &Arc<PacketObserver>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            services: inputs.services.clone(),
+            client: client.clone(),
+            host: host.clone(),
+            sandboxes: sandboxes.clone(),
+            observer: observer.clone(),
+        })
+    }
+
     /// Returns those ports of these services on which this host listens for other hosts, after the members have probed them.
     pub(super) async fn probe_ports(
         &self,
@@ -155,7 +187,8 @@ impl Controller {
             ports,
             is_redirected,
         };
-        self.ask_within(members.get(&sender)?, &query, BRIEF_ANSWER_WITHIN)
+        self.client
+            .ask_within(members.get(&sender)?, &query, BRIEF_ANSWER_WITHIN)
             .await
             .ok()
     }
@@ -168,13 +201,13 @@ impl Controller {
         is_redirected: bool,
     ) -> Result<Vec<PortAnswer>, ControllerError> {
         let (Some(address), Ok(host)) = (
-            self.parts.handle.address(node).await?,
+            self.handle.address(node).await?,
             Inspector::open(None).await,
         ) else {
             return Ok(Vec::new());
         };
         // The address of a member behind NAT may be that of another machine here.
-        let plan = self.parts.handle.path_plan().borrow().clone();
+        let plan = self.handle.path_plan().borrow().clone();
         let tunnel = plan.tunnels.get(&node);
         if tunnel.is_some_and(|tunnel| tunnel.has_nat && tunnel.route != PairRoute::Dial(address)) {
             return Ok(Vec::new());
@@ -239,7 +272,9 @@ impl Controller {
             }
         };
         let (here, there) = (observation(sender, false), observation(own, true));
-        let found = self.find_cause(members, &here, Some((sender, &there)));
+        let found = self
+            .observer
+            .find_cause(members, &here, Some((sender, &there)));
         let attempt = async || {
             self.request_probes(
                 members,
@@ -260,7 +295,8 @@ impl Controller {
         });
         let is_partial = !open.reached_by.is_empty() || may_spare_clients;
         let mut cause = cause.unwrap_or_else(|| {
-            self.unknown_cause("the packets arrive, but the port does not accept them".to_owned())
+            self.observer
+                .unknown_cause("the packets arrive, but the port does not accept them".to_owned())
         });
         let senders = open
             .closed_to

@@ -16,14 +16,14 @@ use super::{
     calls::AskedMembers,
     host::HostCheckPurpose,
     probe::{Probe, ProbeKind, ProbeServer, ProbeSource},
-    published::PublishedPort,
+    published::{PortChecks, PublishedPort},
 };
-use crate::{Controller, ControllerError, Service};
+use crate::{ControllerError, Service};
 
 /// Maximum number of followed backends. Further ones are not checked.
 const BACKENDS_MAX: usize = 8;
 
-impl Controller {
+impl PortChecks {
     pub(super) async fn trace_port(&self, port: Port) -> Result<Trace, ControllerError> {
         let mut steps = self.port_steps(port).await?;
         let failed = steps
@@ -62,8 +62,8 @@ impl Controller {
             return Ok(steps);
         }
         steps.push(TraceStage::Service.passed(backends));
-        let members = self.asked_members().await?;
-        let host = self.own_host().await?;
+        let members = self.client.asked_members().await?;
+        let host = self.host.own_host().await?;
         let open = self
             .probe_ports(&members, &host, std::slice::from_ref(&service))
             .await
@@ -93,7 +93,7 @@ impl Controller {
         members: &AskedMembers,
         open: PublishedPort,
     ) -> Result<TraceStep, ControllerError> {
-        let host = self.own_host().await?;
+        let host = self.host.own_host().await?;
         let failed = self
             .explain_ports(members, std::slice::from_ref(&open))
             .await;
@@ -128,14 +128,13 @@ impl Controller {
         service: &Service,
         mapping: PortMapping,
     ) -> Result<TraceStep, ControllerError> {
-        let opened = self.open_network(network.id).await;
+        let opened = self.sandboxes.open_network(network.id).await;
         let Some((_, inspector)) = opened.filter(|_| mapping.port.protocol == PortProtocol::Tcp)
         else {
             return Ok(TraceStage::Probe.skipped("only a TCP port can be probed"));
         };
         let source = ProbeSource::Ports(Arc::new(inspector));
         let rows = self
-            .parts
             .handle
             .rows(ENDPOINTS.of(network.id))
             .await?
@@ -167,7 +166,7 @@ impl Controller {
             .zip(join_all(probes.iter().map(Probe::attempt)).await)
         {
             if let Err(error) = result
-                && let Some(cause) = self.explain_probe(members, probe, &error).await
+                && let Some(cause) = self.observer.explain_probe(members, probe, &error).await
             {
                 let effect = probe.effect(self.context.own_name(), members);
                 let text = format!("{effect}: {}", cause.text);

@@ -5,6 +5,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::Path,
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,7 +23,11 @@ use weft_core::{
 };
 use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
 
-use crate::{Controller, ControllerError, endpoints::properties::record};
+use super::DiagnosisInputs;
+use crate::{
+    Context, ControllerError, EntryPublisher, Services, context::local_store::LocalStore,
+    endpoints::properties::record,
+};
 
 /// How long a server answers after a request. A client starts its probes well before that, or they would reach the application.
 pub(super) const SERVED_FOR: Duration = Duration::from_secs(6);
@@ -70,7 +75,26 @@ struct RunningServer {
     _task: JoinSet<()>,
 }
 
-impl Controller {
+/// Opens namespaces for probes, and runs their servers.
+pub(crate) struct ProbeSandboxes {
+    context: Context,
+    store: LocalStore,
+    publisher: EntryPublisher,
+    services: Services,
+    servers: ProbeServers,
+}
+
+impl ProbeSandboxes {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            store: LocalStore::new(&inputs.parts.store),
+            publisher: inputs.publisher.clone(),
+            services: inputs.services.clone(),
+            servers: ProbeServers::default(),
+        })
+    }
+
     /// Returns `None` unless the endpoint has joined in a namespace that can be entered, and permits probes.
     pub(super) async fn open_sandbox(
         &self,
@@ -134,7 +158,7 @@ impl Controller {
             // A host accepts no connections from containers.
             let sandbox = self.open_sandbox(&network, *id).await?;
             if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.path.is_some()) {
-                match self.diagnosis.servers.serve(&sandbox).await {
+                match self.servers.serve(&sandbox).await {
                     Ok(target) => targets.push(target),
                     Err(error) => {
                         tracing::debug!(endpoint = %id, %error, "cannot answer probes in a container, skipped");

@@ -1,5 +1,7 @@
 //! `weft trace`: finds both ends of a connection, and asks their nodes.
 
+use std::sync::Arc;
+
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -10,17 +12,30 @@ use weft_core::{
     },
     model::{NodeId, Port},
     paths::PathKind,
-    services::reservations::is_reservation,
     services::{
         claims::ServiceClaim,
         names::{AliasKind, EndpointNameIndex},
+        reservations::is_reservation,
     },
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
     watch::EntryScope,
 };
+use weft_dns::SandboxDns;
+use weft_driver::Registry;
+use weft_transport::Handle;
 
-use super::calls::{AskedMembers, DiagnosisQuery};
-use crate::{Controller, ControllerError, cluster::AskError};
+use super::{
+    DiagnosisInputs,
+    calls::{AskedMembers, DiagnosisClient, DiagnosisQuery},
+    host::HostInspector,
+    observation::PacketObserver,
+    peers::PeerChecks,
+    sandboxes::ProbeSandboxes,
+};
+use crate::{
+    Context, ControllerError, Policies, Services, cluster::AskError,
+    context::local_store::LocalStore,
+};
 
 /// `GET /v1/trace`: a trace, with the position of the policy among its steps.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -62,10 +77,50 @@ pub(super) struct EndAnswer {
     path: Option<String>,
 }
 
-impl Controller {
+/// Follows one connection.
+pub(crate) struct ConnectionTracer {
+    pub(super) context: Context,
+    handle: Handle,
+    pub(super) registry: Arc<Registry>,
+    pub(super) store: LocalStore,
+    pub(super) services: Services,
+    policies: Arc<Policies>,
+    pub(super) sandbox_dns: SandboxDns,
+    pub(super) client: Arc<DiagnosisClient>,
+    pub(super) host: Arc<HostInspector>,
+    pub(super) sandboxes: Arc<ProbeSandboxes>,
+    pub(super) observer: Arc<PacketObserver>,
+    pub(super) peers: Arc<PeerChecks>,
+}
+
+impl ConnectionTracer {
+    pub(super) fn new(
+        inputs: &DiagnosisInputs<'_>,
+        client: &Arc<DiagnosisClient>,
+        host: &Arc<HostInspector>,
+        sandboxes: &Arc<ProbeSandboxes>,
+        observer: &Arc<PacketObserver>,
+        peers: &Arc<PeerChecks>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            registry: inputs.parts.registry.clone(),
+            store: LocalStore::new(&inputs.parts.store),
+            services: inputs.services.clone(),
+            policies: inputs.policies.clone(),
+            sandbox_dns: inputs.sandbox_dns.clone(),
+            client: client.clone(),
+            host: host.clone(),
+            sandboxes: sandboxes.clone(),
+            observer: observer.clone(),
+            peers: peers.clone(),
+        })
+    }
+
     pub(super) async fn answer_end(&self, query: &EndQuery) -> Result<EndAnswer, ControllerError> {
         let facts = self.inspect_end(query).await?;
-        let path = match self.parts.handle.paths().await?.kind(query.peer_node) {
+        let path = match self.handle.paths().await?.kind(query.peer_node) {
             PathKind::Direct => None,
             PathKind::Tunnel => Some("tunnel".to_owned()),
             PathKind::Punched => Some("punched".to_owned()),
@@ -79,9 +134,7 @@ impl Controller {
         Ok(EndAnswer { facts, path })
     }
 
-    /// Follows a connection. If the destination has several containers, returns the first path that fails. A source of the form
-    /// `[NODE]:PORT` is a published port, and needs no destination.
-    pub async fn trace(
+    pub(crate) async fn trace(
         &self,
         source: &str,
         destination: &str,
@@ -91,15 +144,14 @@ impl Controller {
         Ok(traced.map(|traced| traced.trace))
     }
 
-    /// The same with the position of the step for the policy.
-    pub async fn trace_with_policy(
+    pub(crate) async fn trace_with_policy(
         &self,
         source: &str,
         destination: &str,
         port: Option<Port>,
     ) -> Result<Result<PolicyTrace, SourceError>, ControllerError> {
         let without_policy = |trace| PolicyTrace::new(trace, None);
-        let members = self.asked_members().await?;
+        let members = self.client.asked_members().await?;
         if let Some((node, port)) = published_port(source) {
             let traced = self.trace_published(&members, node, port).await;
             return Ok(traced.map(without_policy));
@@ -180,7 +232,10 @@ impl Controller {
                 "{node}:{port}, and no member has the name {node}"
             )));
         };
-        let answer = self.ask(member, &DiagnosisQuery::TracePort(port)).await;
+        let answer = self
+            .client
+            .ask(member, &DiagnosisQuery::TracePort(port))
+            .await;
         Ok(answer.unwrap_or_else(|error| {
             let text = format!("{name} cannot be asked: {}", member.explain(&error));
             let step = if matches!(error, AskError::TooOld(_)) {
@@ -200,12 +255,12 @@ impl Controller {
     ) -> Result<EndAnswer, String> {
         let member = members.get(&node).ok_or("it is not a member")?;
         let query = DiagnosisQuery::PathEnd(Box::new(query.clone()));
-        let answer = self.ask(member, &query).await;
+        let answer = self.client.ask(member, &query).await;
         answer.map_err(|error| member.explain(&error))
     }
 
     async fn name_index(&self) -> Result<EndpointNameIndex, ControllerError> {
-        let handle = self.parts.handle.in_scope(EntryScope::WithStale);
+        let handle = self.handle.in_scope(EntryScope::WithStale);
         let mut index = EndpointNameIndex::default();
         for row in handle.rows(NAMES).await? {
             index.set_aliases(row.key, AliasKind::Short, &row.record.names);
@@ -243,7 +298,7 @@ impl Controller {
         };
         let mut containers: Vec<_> = index.ids().into_iter().filter_map(known).collect();
         containers.sort_by_key(|container| container.record.network);
-        let handle = self.parts.handle.in_scope(EntryScope::WithStale);
+        let handle = self.handle.in_scope(EntryScope::WithStale);
         let services = handle.rows(SERVICES).await?.into_iter();
         let services = services.filter(|row| !is_reservation(&row.record.spec));
         let down = members.values().filter(|it| !it.is_alive());

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -14,9 +15,13 @@ use weft_core::{
     model::NetworkId,
     netdb::SyncState,
 };
+use weft_transport::Handle;
 
-use super::calls::{AskedMembers, DiagnosisQuery};
-use crate::{Controller, ControllerError};
+use super::{
+    DiagnosisInputs,
+    calls::{AskedMembers, DiagnosisClient, DiagnosisQuery, collect_answers},
+};
+use crate::{Context, ControllerError, DriverReports, feature::NetworkFeatures};
 
 /// Number of comparisons that must show a difference, and the pause in which a change arrives.
 const COMPARISONS: usize = 3;
@@ -27,10 +32,28 @@ const DIFFERENCES_MAX: usize = 10_000;
 /// The differences, each with the hash of the entry on its node.
 type Differences = BTreeSet<(Difference, Option<u64>)>;
 
-impl Controller {
-    /// Compares all nodes.
-    pub async fn verify(&self) -> Result<Verification, ControllerError> {
-        let members = self.asked_members().await?;
+/// Compares the nodes with each other.
+pub(crate) struct ReplicaVerifier {
+    context: Context,
+    handle: Handle,
+    features: NetworkFeatures,
+    drivers: DriverReports,
+    client: Arc<DiagnosisClient>,
+}
+
+impl ReplicaVerifier {
+    pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
+        Arc::new(Self {
+            context: inputs.context.clone(),
+            handle: inputs.parts.handle.clone(),
+            features: inputs.features.clone(),
+            drivers: inputs.drivers.clone(),
+            client: client.clone(),
+        })
+    }
+
+    pub(crate) async fn verify(&self) -> Result<Verification, ControllerError> {
+        let members = self.client.asked_members().await?;
         let (mut result, mut lasting) = self.compare_nodes(&members).await?;
         for _ in 1..COMPARISONS {
             if lasting.is_empty() {
@@ -50,8 +73,11 @@ impl Controller {
         &self,
         members: &AskedMembers,
     ) -> Result<(Verification, Differences), ControllerError> {
-        let ask = |member| self.ask::<ReplicaSummary>(member, &DiagnosisQuery::Replica);
-        let (summaries, mut silent) = Self::collect_answers(members, ask).await;
+        let ask = |member| {
+            self.client
+                .ask::<ReplicaSummary>(member, &DiagnosisQuery::Replica)
+        };
+        let (summaries, mut silent) = collect_answers(members, ask).await;
         let networks = self.context.network_list().await?.into_iter();
         let networks: BTreeMap<_, _> = networks.map(|it| (it.id, it.name)).collect();
         let mut differences = Differences::new();
@@ -77,7 +103,7 @@ impl Controller {
             let mut usual = None;
             for group in groups {
                 let (node, member) = (group[0], &members[&group[0]]);
-                let entries: EntryHashes = match self.ask(member, &query).await {
+                let entries: EntryHashes = match self.client.ask(member, &query).await {
                     Ok(entries) => entries,
                     Err(error) => {
                         let reason = member.explain(&error);
@@ -110,11 +136,11 @@ impl Controller {
 
     pub(super) async fn summarise_replica(&self) -> Result<ReplicaSummary, ControllerError> {
         let mut summary = ReplicaSummary::default();
-        for (network, state) in self.parts.handle.networks().await? {
+        for (network, state) in self.handle.networks().await? {
             if state == SyncState::Syncing && network != NetworkId::CLUSTER {
                 continue;
             }
-            let entries = self.parts.handle.list(network, None).await?;
+            let entries = self.handle.list(network, None).await?;
             summary.networks.insert(network);
             summary.entries += entries.len() as u64;
             let digests = spawn_blocking(move || replicas::digests(&entries)).await;
@@ -139,7 +165,7 @@ impl Controller {
         (network, table): TableId,
     ) -> Result<EntryHashes, ControllerError> {
         Ok(replicas::hashes(
-            &self.parts.handle.list(network, Some(table)).await?,
+            &self.handle.list(network, Some(table)).await?,
         ))
     }
 }

@@ -10,9 +10,14 @@ use weft_core::{
     paths::PathKind,
     tables::NODES,
 };
-use weft_transport::join::{InviteError, JoinRefusal, invite};
+use weft_raft::Raft;
+use weft_transport::{
+    Handle,
+    join::{InviteError, JoinRefusal, invite},
+    streams::{Handler, Tls},
+};
 
-use crate::{Controller, ControllerError};
+use crate::{Context, ControllerError, Dependencies, TrustServices};
 
 /// Time limit until the admitted host is a working member, and the interval of the check.
 const MEMBER_WITHIN: Duration = Duration::from_secs(15);
@@ -48,23 +53,47 @@ pub enum AddMemberError {
     Controller(#[from] ControllerError),
 }
 
-impl Controller {
-    /// Admits the host that waits at one of these addresses, and waits until it is a working member.
-    #[doc(hidden)]
-    pub async fn add_member(
-        &self,
+/// Admits hosts that cannot open a connection to the cluster.
+pub(crate) struct Invitations {
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    tls: Tls,
+    trust: Arc<TrustServices>,
+}
+
+impl Invitations {
+    pub(crate) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        trust: &Arc<TrustServices>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            tls: parts.tls.clone(),
+            trust: trust.clone(),
+        })
+    }
+
+    /// `handler` answers the requests of the host.
+    pub(crate) async fn add_member(
+        self: &Arc<Self>,
         addresses: &[SocketAddr],
+        handler: Arc<dyn Handler>,
     ) -> Result<AddedMember, AddMemberError> {
         if let Some(obstacle) = self.trust.joins.obstacle_to_tunnels().await? {
             return Err(AddMemberError::Unsupported(obstacle));
         }
-        if self.parts.raft.leader().is_none() {
+        if self.raft.leader().is_none() {
             return Err(InviteError::Refused(JoinRefusal::NoLeader).into());
         }
         let mut last = AddMemberError::NoAddress;
         for &address in addresses {
             let this = self.clone();
-            let added = async move { this.add_member_at(address).await };
+            let handler = handler.clone();
+            let added = async move { this.add_member_at(address, handler).await };
             match self.context.run_in_task(Box::pin(added)).await? {
                 Err(error @ AddMemberError::Invitation(InviteError::Unreachable { .. })) => {
                     last = error;
@@ -76,8 +105,12 @@ impl Controller {
     }
 
     /// Must run to its end: an admitted host may be unable to reach this node until its address is added here.
-    async fn add_member_at(&self, address: SocketAddr) -> Result<AddedMember, AddMemberError> {
-        let (node, name) = invite(address, self.parts.tls.clone(), Arc::new(self.clone())).await?;
+    async fn add_member_at(
+        &self,
+        address: SocketAddr,
+        handler: Arc<dyn Handler>,
+    ) -> Result<AddedMember, AddMemberError> {
+        let (node, name) = invite(address, self.tls.clone(), handler).await?;
         let added = AddedMember {
             node,
             name,
@@ -90,7 +123,7 @@ impl Controller {
     }
 
     async fn until_member(&self, added: &AddedMember) -> Result<(), ControllerError> {
-        let handle = &self.parts.handle;
+        let handle = &self.handle;
         handle.add_member_address(added.node, added.address).await?;
         loop {
             let is_connected = handle.paths().await?.kind(added.node) != PathKind::Missing;
