@@ -5,48 +5,16 @@
 //! network. All state can be read from the kernel: namespaces are found by their mounts, links by name and alias, and
 //! source filters by the names of their sets.
 
-mod actual_state;
-mod address;
-mod announce;
-mod changed_links;
-mod changed_networks;
-mod dns_proxy;
-mod dns_redirect;
-mod echoes;
-mod entries;
-mod expected;
-mod fdb;
-mod host_limits;
-mod host_routes;
-mod host_rules;
-mod inspect;
-mod link;
-mod link_faults;
-mod name;
-mod namespace;
-mod neighbour;
-mod netlink;
+mod dns;
+mod host;
+mod kernel;
+mod lab;
 pub mod nft;
-mod notifications;
-mod path_facts;
-mod ping;
+mod overlay;
 mod policy;
-mod probe;
+mod probes;
 mod sandbox;
-mod sandbox_path;
-mod sandbox_records;
 mod services;
-mod syn_probe;
-mod sysctls;
-mod tap;
-mod transfer_probe;
-mod tunnel_guard;
-mod tunnel_probes;
-mod underlay;
-mod unmanaged;
-mod uplink;
-mod virtual_hosts;
-mod virtual_routers;
 mod wireguard;
 
 use std::{
@@ -64,42 +32,28 @@ use tokio::{
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-pub use dns_proxy::{DnsProxy, InheritedProxy, QueryFlow};
-pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
-pub use echoes::{EchoListener, echo_packet};
-pub use host_routes::{HostRoute, host_routes, listen_for_addresses};
-pub use host_rules::{HostLink, HostRules};
-pub use inspect::{Inspector, OpenConnection};
-pub use link::isolate_if_bridged;
-pub use link_faults::{LinkEffect, LinkFault};
-pub use namespace::inside as run_in_namespace;
-pub use nft::trace::PacketTrace;
-pub use ping::Pinger;
-pub use policy::{KernelPolicy, PolicyLayout};
-pub use probe::Missing;
-pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
-pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
-pub use syn_probe::send_syn;
-pub use transfer_probe::{TransferServer, connect_from, ends_in_weft, transfer};
-pub use tunnel_guard::TunnelGuard;
-pub use uplink::{Ipv6Uplink, masquerade_tunnels};
-pub use virtual_hosts::VirtualHost;
-pub use wireguard::{
-    WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
-    paths::{PathPorts, PathRules},
-};
-
 use self::{
-    actual_state::{expect, has_no_link, read_links},
-    announce::UnusualMacs,
-    changed_networks::ChangedNetworks,
-    entries::{execute_entry_steps, tunnel_of},
-    expected::ExpectedObjects,
-    link::LinkFactory,
-    name::LinkNames,
-    netlink::{Netlink, refused},
+    host::{host_limits, host_rules, kernel_features},
+    kernel::{
+        fdb,
+        link::{self, LinkFactory},
+        namespace, neighbour,
+        netlink::{Netlink, refused},
+        notifications,
+    },
     nft::vtep_allowlist::VtepAllowlists,
-    sandbox_records::SandboxRecords,
+    overlay::{
+        actual_state::{expect, has_no_link, read_links},
+        announce::{self, UnusualMacs},
+        changed_links,
+        changed_networks::ChangedNetworks,
+        entries::{execute_entry_steps, tunnel_of},
+        expected::ExpectedObjects,
+        name::{self, LinkNames},
+        underlay, unmanaged,
+    },
+    probes::{echoes, path_facts, tunnel_probes},
+    sandbox::{placement, sandbox_records::SandboxRecords},
 };
 use super::{
     Dataplane, DataplaneError, NamespaceFeature, NamespaceFeatures, Placement, ProbePath,
@@ -108,6 +62,31 @@ use super::{
 use crate::core::{
     model::{EndpointId, NetworkId, Vtep},
     overlay::{DataplaneState, Link, LinkId, Underlay},
+};
+
+pub use dns::dns_proxy::{DnsProxy, InheritedProxy, QueryFlow};
+pub use dns::dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
+pub use host::host_routes::{HostRoute, host_routes, listen_for_addresses};
+pub use host::host_rules::{HostLink, HostRules};
+pub use host::kernel_features::Missing;
+pub use kernel::link::isolate_if_bridged;
+pub use kernel::namespace::inside as run_in_namespace;
+pub use lab::link_faults::{LinkEffect, LinkFault};
+pub use lab::virtual_hosts::VirtualHost;
+pub use nft::trace::PacketTrace;
+pub use overlay::tunnel_guard::TunnelGuard;
+pub use policy::{KernelPolicy, PolicyLayout};
+pub use probes::echoes::{EchoListener, echo_packet};
+pub use probes::inspect::{Inspector, OpenConnection};
+pub use probes::ping::Pinger;
+pub use probes::syn_probe::send_syn;
+pub use probes::transfer_probe::{TransferServer, connect_from, ends_in_weft, transfer};
+pub use sandbox::sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
+pub use sandbox::uplink::{Ipv6Uplink, masquerade_tunnels};
+pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
+pub use wireguard::{
+    WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
+    paths::{PathPorts, PathRules},
 };
 
 /// Delay between a notification and the comparison, so that one comparison repairs several changes. Until then, later notifications
@@ -124,7 +103,7 @@ pub struct Kernel {
     /// The directory in which the namespaces are mounted.
     directory: PathBuf,
     host: Netlink,
-    features: probe::Features,
+    features: kernel_features::Features,
     underlay: underlay::UnderlayWatch,
     remembered: SandboxRecords,
     allowlists: Arc<VtepAllowlists>,
@@ -155,7 +134,7 @@ impl Kernel {
     /// Opens the data plane. The namespaces are mounted in `directory`. If the host lacks a requirement, returns
     /// everything that is missing.
     pub async fn open(directory: PathBuf) -> Result<Self, Vec<Missing>> {
-        let features = probe::detect(&directory).await?;
+        let features = kernel_features::detect(&directory).await?;
         if !features.isolates {
             tracing::warn!(
                 "this kernel cannot isolate bridge ports, which Linux 4.18 and later can: packets for removed endpoints may pass this host"
@@ -219,7 +198,10 @@ impl Kernel {
 
     /// Returns the requirements that this host lacks. It changes only a temporary namespace.
     pub async fn missing() -> Vec<Missing> {
-        probe::detect_features().await.err().unwrap_or_default()
+        kernel_features::detect_features()
+            .await
+            .err()
+            .unwrap_or_default()
     }
 
     /// Returns the networks that have a namespace in `directory`, left by an earlier run.
@@ -479,7 +461,7 @@ impl Kernel {
         path: &Path,
         placement: &Placement,
     ) -> Result<String, DataplaneError> {
-        let placed = sandbox::place(&self.host, link, path, placement).await;
+        let placed = placement::place(&self.host, link, path, placement).await;
         if !matches!(placed, Err(DataplaneError::Refused { .. })) {
             return placed;
         }
@@ -488,7 +470,7 @@ impl Kernel {
         for space in spaces {
             if let Some(inner) = link::find(&space.netlink, link).await? {
                 changed_links::restore_mac(&inner, path, placement.mac).await?;
-                return sandbox::place(&self.host, link, path, placement).await;
+                return placement::place(&self.host, link, path, placement).await;
             }
         }
         placed
@@ -761,7 +743,7 @@ impl Dataplane for Kernel {
         &'a self,
         placed: &'a SandboxAttachment,
     ) -> BoxFuture<'a, Result<(), DataplaneError>> {
-        Box::pin(sandbox::withdraw(placed))
+        Box::pin(placement::withdraw(placed))
     }
 }
 

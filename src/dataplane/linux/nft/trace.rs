@@ -30,7 +30,7 @@ use crate::{
         },
         model::PortProtocol,
     },
-    linux::namespace,
+    linux::kernel::namespace,
 };
 
 const NFTA_TRACE_TABLE: u16 = 1;

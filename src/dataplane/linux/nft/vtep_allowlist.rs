@@ -24,7 +24,7 @@ use crate::{
         model::{NetworkId, Vni, Vtep},
         overlay::VtepAllowlist,
     },
-    linux::{netlink::refused, tunnel_guard::Tunnels},
+    linux::{kernel::netlink::refused, overlay::tunnel_guard::Tunnels},
 };
 
 const TABLE: &str = "weft";

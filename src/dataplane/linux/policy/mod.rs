@@ -12,11 +12,10 @@ use std::{
 
 use tokio::{sync::Notify, task::JoinSet};
 
-pub use self::rules::PolicyLayout;
 use self::rules::{FlowKey, PolicySets};
 use super::{
-    BalancerLayout, OpenConnection, OpenSandbox, link, namespace,
-    netlink::Netlink,
+    BalancerLayout, OpenConnection, OpenSandbox,
+    kernel::{link, namespace, netlink::Netlink},
     nft::{Address, Edit, InterfaceName, Table, TableFamily},
     services::settings::BalancerSettings,
 };
@@ -24,6 +23,8 @@ use crate::core::{
     model::{EndpointId, Mac},
     policy::{DeniedFlow, PolicyChange, PolicyElement},
 };
+
+pub use self::rules::PolicyLayout;
 
 const TABLE: &str = "weft-policy";
 

@@ -24,10 +24,7 @@ use crate::{
     },
     linux::{
         OpenConnection,
-        address::LINK_LOCAL,
-        announce::ETHERTYPE_ARP,
-        echoes::{AT_ETHERTYPE, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION},
-        name::TUNNEL_PREFIX,
+        kernel::address::LINK_LOCAL,
         nft::{
             Address, Chain, Edit, Hook, InterfaceName, Map, Operand, Protocol, Rule, Set,
             Transaction,
@@ -39,8 +36,12 @@ use crate::{
             tcp_flag::SYN,
             typed,
         },
+        overlay::{announce::ETHERTYPE_ARP, name::TUNNEL_PREFIX},
+        probes::{
+            echoes::{AT_ETHERTYPE, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION},
+            tunnel_probes::ETHERTYPE,
+        },
         services::rules::{NEIGHBOUR_DISCOVERY, REDIRECT},
-        tunnel_probes::ETHERTYPE,
     },
 };
 

@@ -1,4 +1,4 @@
-//! The nftables rules with which a namespace answers the [echoes](crate::linux::echoes) for a host that only publishes ports. Its endpoint
+//! The nftables rules with which a namespace answers the [echoes](crate::linux::probes::echoes) for a host that only publishes ports. Its endpoint
 //! has no sandbox that would. Without an answer, other nodes would drop its routes while its daemon is away.
 
 use std::net::Ipv4Addr;
@@ -7,14 +7,17 @@ use super::rules::{BRIDGE_INPUT, OUTPUT};
 use crate::{
     core::model::{Family, Mac},
     linux::{
-        announce::ETHERTYPE_ARP,
-        echoes::{AT_ARP_TARGET, AT_ETHERTYPE, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION},
-        name::TUNNEL_PREFIX,
         nft::{
             Address, Rule, Set, Transaction,
             operand::{self, constant, link_header},
         },
-        tunnel_probes::ETHERTYPE,
+        overlay::{announce::ETHERTYPE_ARP, name::TUNNEL_PREFIX},
+        probes::{
+            echoes::{
+                AT_ARP_TARGET, AT_ETHERTYPE, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION,
+            },
+            tunnel_probes::ETHERTYPE,
+        },
     },
 };
 

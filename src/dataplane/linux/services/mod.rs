@@ -20,17 +20,16 @@ use std::{
 use rtnetlink::LinkUnspec;
 use tokio::{sync::Notify, task::JoinSet};
 
-pub use self::{
-    reply_routes::{DivertedReplies, ReplyRoutes, route_replies},
-    rules::BalancerLayout,
-};
 use self::{
     rules::{BridgeLink, FamilyMaps},
     settings::BalancerSettings,
 };
 use super::{
-    OpenSandbox, link, namespace,
-    netlink::{Netlink, NetlinkChange},
+    OpenSandbox,
+    kernel::{
+        link, namespace,
+        netlink::{Netlink, NetlinkChange},
+    },
     nft::{
         Address, Edit, Protocol, Table, TableFamily, Transaction,
         conntrack::{self, TrackedConnection},
@@ -39,6 +38,11 @@ use super::{
 use crate::core::{
     model::{Family, PortProtocol},
     services::{BalancerChange, BalancerEntry, flows::FlowTargets},
+};
+
+pub use self::{
+    reply_routes::{DivertedReplies, ReplyRoutes, route_replies},
+    rules::BalancerLayout,
 };
 
 const TABLE: &str = "weft-services";

@@ -29,12 +29,14 @@ use crate::{
     OpenSandbox,
     core::model::{PortProtocol, Prefix, Subnet},
     linux::{
-        address,
-        inspect::Inspector,
-        netlink::{
-            Netlink, NetlinkChange,
-            libc_errno::{ENOENT, ESRCH},
+        kernel::{
+            address,
+            netlink::{
+                Netlink, NetlinkChange,
+                libc_errno::{ENOENT, ESRCH},
+            },
         },
+        probes::inspect::Inspector,
     },
 };
 

@@ -21,7 +21,7 @@ use crate::{
         model::{Family, PortProtocol},
         services::flows::Flow,
     },
-    linux::namespace,
+    linux::kernel::namespace,
 };
 
 impl KernelBalancer {

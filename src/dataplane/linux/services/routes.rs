@@ -17,10 +17,13 @@ use super::port_rules::{PROCESS_MARK, PUBLISHED_MARK};
 use crate::{
     core::model::Prefix,
     linux::{
-        host_routes, neighbour,
-        netlink::{
-            Netlink, NetlinkChange,
-            libc_errno::{EEXIST, ENOENT, ESRCH},
+        host::host_routes,
+        kernel::{
+            neighbour,
+            netlink::{
+                Netlink, NetlinkChange,
+                libc_errno::{EEXIST, ENOENT, ESRCH},
+            },
         },
     },
 };

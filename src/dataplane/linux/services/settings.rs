@@ -3,7 +3,7 @@
 use std::{fs::File, io, net::IpAddr};
 
 use super::BalancerLayout;
-use crate::linux::{namespace, sysctls};
+use crate::linux::kernel::{namespace, sysctls};
 
 /// Settings under `/proc/sys/net`, for all interfaces and for the bridge. A new namespace inherits those of IPv4 from the host.
 const INTERFACE_SYSCTLS: [(&str, &str, &str); 3] = [

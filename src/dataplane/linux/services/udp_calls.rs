@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::linux::{
-    namespace,
+    kernel::namespace,
     nft::{Address, Chain, Hook, Protocol, Rule, Set, Table, TableFamily, operand, typed},
 };
 

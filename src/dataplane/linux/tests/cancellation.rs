@@ -24,7 +24,7 @@ fn abandoned_list_does_not_affect_later_requests() {
                 let is_abandoned = abandon_at(suspension, kernel.list(NETWORK)).await;
 
                 if has_request_between {
-                    let found = crate::linux::link::find(&space.netlink, "lo").await;
+                    let found = crate::linux::kernel::link::find(&space.netlink, "lo").await;
                     assert!(found.unwrap().is_some());
                 }
                 assert_eq!(kernel.list(NETWORK).await.unwrap(), wanted);

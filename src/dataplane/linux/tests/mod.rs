@@ -22,7 +22,10 @@ use rtnetlink::packet_route::{
 };
 use tempfile::TempDir;
 
-use super::{netlink::NetlinkChange, *};
+use super::{
+    kernel::{address, netlink::NetlinkChange},
+    *,
+};
 use crate::{
     core::{
         model::{EndpointId, Mac, Prefix, Vni},

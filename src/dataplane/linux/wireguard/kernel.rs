@@ -28,7 +28,7 @@ use weft_wireguard::control::DeviceStatus;
 use super::WIREGUARD_INTERFACE;
 use crate::{
     core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardSecret},
-    linux::netlink::messages,
+    linux::kernel::netlink::messages,
 };
 
 /// Maximum number of peers in a message, because an attribute is limited to 64 KiB.

@@ -22,7 +22,8 @@ use tokio::{sync::Notify, task::JoinSet};
 use weft_wireguard::control::{DeviceStatus, StartConfig};
 
 use super::{
-    address, link, namespace, netlink::Netlink, nft::vtep_allowlist::VtepAllowlists, notifications,
+    kernel::{address, link, namespace, netlink::Netlink, notifications},
+    nft::vtep_allowlist::VtepAllowlists,
     refused,
 };
 use crate::{

@@ -14,7 +14,7 @@ use rtnetlink::{
 
 use crate::{
     core::overlay::WIREGUARD_PREFIX,
-    linux::netlink::{Netlink, NetlinkChange},
+    linux::kernel::netlink::{Netlink, NetlinkChange},
 };
 
 /// The metrics of the two routes.

@@ -1,0 +1,4 @@
+//! The DNS queries of sandboxes.
+
+pub(super) mod dns_proxy;
+pub(super) mod dns_redirect;

@@ -1,0 +1,7 @@
+//! The namespaces of containers, and virtual machines.
+
+pub(super) mod placement;
+pub(super) mod sandbox_path;
+pub(super) mod sandbox_records;
+pub(super) mod tap;
+pub(super) mod uplink;
