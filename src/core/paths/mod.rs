@@ -27,6 +27,7 @@ mod selector;
 #[cfg(test)]
 mod tests;
 mod view;
+pub(crate) mod wireguard_peers;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

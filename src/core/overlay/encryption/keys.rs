@@ -88,7 +88,7 @@ impl WireguardKeys {
     }
 
     /// Returns the preshared key for another node. `None` if its key is invalid.
-    pub(super) fn preshared(&self, peer: &WireguardRecord) -> Option<WireguardSecret> {
+    pub(crate) fn preshared(&self, peer: &WireguardRecord) -> Option<WireguardSecret> {
         let public = UnparsedPublicKey::new(&X25519, peer.rotating);
         let derive = |shared: &[u8]| Ok(hmac::sign(&hmac::Key::new(HMAC_SHA256, SALT), shared));
         let derived = agreement::agree(&self.rotating.private(), public, (), derive).ok()?;

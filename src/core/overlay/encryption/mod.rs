@@ -3,7 +3,6 @@
 //! Each node has one WireGuard interface. Its address follows from the node id, and is the node's VTEP in all encrypted networks.
 
 mod keys;
-mod peers;
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +11,8 @@ use std::{
 
 use ipnet::Ipv6Net;
 pub use keys::{WireguardKeys, WireguardPublicKey, WireguardRecord, WireguardSecret};
-pub use peers::{PeerChange, PeerConfig, PeerStatus, WireguardPeers};
+
+pub use crate::paths::wireguard_peers::{PeerChange, PeerConfig, PeerStatus, WireguardPeers};
 
 use super::{TunnelSettings, Underlay};
 use crate::model::{NodeId, Vtep};

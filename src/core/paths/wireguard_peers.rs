@@ -8,10 +8,13 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    WireguardKeys, WireguardPublicKey, WireguardRecord, WireguardSecret, wireguard_address,
+use super::TunnelPlan;
+use crate::{
+    model::NodeId,
+    overlay::{
+        WireguardKeys, WireguardPublicKey, WireguardRecord, WireguardSecret, wireguard_address,
+    },
 };
-use crate::{model::NodeId, paths::TunnelPlan};
 
 /// The lifetime of a session (`Reject-After-Time` in the WireGuard paper).
 const SESSION: Duration = Duration::from_secs(180);
