@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use weft_core::model::parse_duration;
+
 /// Limit of every time.
 const TIME_MAX: Duration = Duration::from_hours(24);
 
@@ -10,22 +12,13 @@ const TIME_MAX: Duration = Duration::from_hours(24);
 #[error("expected {0}")]
 pub struct UnitError(&'static str);
 
-/// Parses a number with the unit ms, s, m or h.
+/// Parses a duration of at most a day.
 pub fn parse_time(text: &str) -> Result<Duration, UnitError> {
-    let (number, unit) = split_unit(text);
-    let unit = match unit {
-        "ms" => Some(0.001),
-        "s" => Some(1.0),
-        "m" => Some(60.0),
-        "h" => Some(3_600.0),
-        _ => None,
-    };
-    let time = number
-        .zip(unit)
-        .and_then(|(number, unit)| Duration::try_from_secs_f64(number * unit).ok());
-    time.filter(|time| *time <= TIME_MAX).ok_or(UnitError(
-        "a time of at most 24 hours with the unit ms, s, m or h, such as \"5s\"",
-    ))
+    parse_duration(text)
+        .filter(|time| *time <= TIME_MAX)
+        .ok_or(UnitError(
+            "a time of at most 24 hours with the unit ms, s, m or h, such as \"5s\"",
+        ))
 }
 
 /// Parses a time with an optional sign, and returns milliseconds.

@@ -3,6 +3,7 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use super::MembershipConfig;
+use crate::model::{UNITS, parse_duration};
 
 /// Value of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -14,14 +15,6 @@ pub enum TunableValue {
     /// On or off.
     Switch(bool),
 }
-
-const UNITS: [(&str, u64); 5] = [
-    ("d", 24 * 60 * 60 * 1_000),
-    ("h", 60 * 60 * 1_000),
-    ("m", 60 * 1_000),
-    ("s", 1_000),
-    ("ms", 1),
-];
 
 impl fmt::Display for TunableValue {
     /// Formats a value so that it can be parsed again. A duration has the largest unit without a remainder.
@@ -300,12 +293,12 @@ impl Tunable {
     }
 }
 
+/// Accepts only whole milliseconds.
 pub(crate) fn read_time(text: &str) -> Option<TunableValue> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let (_, millis) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    let millis = number.parse::<u64>().ok()?.checked_mul(*millis)?;
-    Some(TunableValue::Time(ms(millis)))
+    let time = parse_duration(text)?;
+    time.subsec_nanos()
+        .is_multiple_of(1_000_000)
+        .then_some(TunableValue::Time(time))
 }
 
 fn read_switch(text: &str) -> Option<TunableValue> {

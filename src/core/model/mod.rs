@@ -3,6 +3,7 @@
 //! Input is parsed into these types where it enters the program; their values are always valid.
 
 pub mod driver_name;
+mod duration;
 mod id;
 mod internal;
 mod label;
@@ -17,6 +18,9 @@ mod service;
 mod stable_hash;
 mod time;
 
+pub(crate) use duration::UNITS;
+#[doc(hidden)]
+pub use duration::parse_duration;
 pub use id::{Boot, ClusterId, EndpointId, Generation, IdError, NetworkId, NodeId};
 pub use internal::{INTERNAL_OPTION, is_internal};
 pub use label::{Label, LabelChange, LabelError, Labels};

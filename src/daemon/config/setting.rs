@@ -8,10 +8,14 @@ use std::{
 };
 
 use serde::{Deserialize, Deserializer, de};
+use weft_core::{
+    model::parse_duration,
+    wire::versions::{NEWEST, OLDEST},
+};
 
 use super::{DockerMode, PORT};
+
 pub use weft_core::membership::Profile;
-use weft_core::wire::versions::{NEWEST, OLDEST};
 
 /// The port of DNS.
 const DNS_PORT: u16 = 53;
@@ -350,16 +354,8 @@ fn time(
     (least, shortest): (&'static str, u64),
     (most, longest): (&'static str, u64),
 ) -> Result<Duration, SettingError> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
-        "s" => Some(1),
-        "m" => Some(60),
-        "h" => Some(3600),
-        "d" => Some(DAY),
-        _ => None,
-    };
-    let seconds = unit.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
+    let whole = parse_duration(text).filter(|time| time.subsec_nanos() == 0);
+    let seconds = whole.map(|time| time.as_secs());
     match seconds.filter(|seconds| (shortest..=longest).contains(seconds)) {
         Some(seconds) => Ok(Duration::from_secs(seconds)),
         None => Err(SettingError::Time {
