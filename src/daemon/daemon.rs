@@ -502,6 +502,7 @@ impl Daemon {
             .clone()
             .follow_rejections(removed);
         self.spawn(refusals);
+        self.spawn(super::panics::report(self.controller.reachability.clone()));
         self.spawn(node_names::follow(self.handle.clone()));
         let overlay = self.overlay.clone();
         self.spawn(async move { overlay.run_repairs().await });

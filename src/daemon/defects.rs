@@ -18,6 +18,9 @@ pub(super) fn damage(store: &Store) -> Result<(), StoreError> {
             store.remove_endpoint(endpoint.record.id)?;
         }
     }
+    if is_active("panic") {
+        std::thread::spawn(|| unreachable!("deliberate defect"));
+    }
     if is_active("log-error") {
         tracing::error!("deliberate defect");
     }

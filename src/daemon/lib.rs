@@ -24,6 +24,7 @@ mod listeners;
 mod member;
 #[doc(hidden)]
 pub mod node_names;
+mod panics;
 mod paths;
 #[doc(hidden)]
 pub mod recovery;
@@ -45,6 +46,7 @@ pub use self::{
     daemon::{Daemon, ExitReason},
     drivers::{namespaces, remove_stale_names},
     member::lookup_seed,
+    panics::record_panics,
     threads::may_block,
 };
 use weft_core::{

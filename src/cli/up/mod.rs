@@ -46,6 +46,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
         check_token_file(path)?;
     }
     let log = log::start(&config)?;
+    daemon::record_panics();
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let stopped = async move {
