@@ -202,6 +202,11 @@ async fn settings_and_rules_in_sandboxes_are_restored_without_a_notification() -
     let changes = [
         (&place, &*reset),
         (&place, "echo 0 >/proc/sys/net/ipv4/ip_forward"),
+        (&place, "echo 1 >/proc/sys/net/ipv4/ip_default_ttl"),
+        (
+            &place,
+            "echo 1 | tee /proc/sys/net/ipv6/conf/br-*/hop_limit",
+        ),
         (&place, &*remove_proxy),
         (&place, "ip -6 rule del priority 40000"),
         (&place, "ip route flush table 1996488704"),
@@ -211,7 +216,7 @@ async fn settings_and_rules_in_sandboxes_are_restored_without_a_notification() -
         (&sandbox, replace_gateway),
     ];
     let show = format!(
-        "cat {setting} /proc/sys/net/ipv4/ip_forward; ip -6 neighbour show proxy; ip -6 rule; ip rule; nft list tables | sort; ip route show table all | grep 'table 1996'"
+        "cd /proc/sys/net; cat {setting} ipv4/ip_forward ipv4/ip_default_ttl; grep -sx 1 ipv6/conf/br-*/hop_limit; ip -6 neighbour show proxy; ip -6 rule; ip rule; nft list tables | sort; ip route show table all | grep 'table 1996'"
     );
     until_as_desired(&cluster).await?;
 

@@ -6,7 +6,8 @@ use super::BalancerLayout;
 use crate::linux::kernel::{namespace, sysctls};
 
 /// Settings under `/proc/sys/net`, for all interfaces and for the bridge. A new namespace inherits those of IPv4 from the host.
-const INTERFACE_SYSCTLS: [(&str, &str, &str); 3] = [
+const INTERFACE_SYSCTLS: [(&str, &str, &str); 4] = [
+    ("ipv6", "hop_limit", "64"),
     ("ipv4", "rp_filter", "0"),
     ("ipv4", "arp_ignore", "0"),
     ("ipv6", "proxy_ndp", "1"),
@@ -20,7 +21,8 @@ const NEIGHBOUR_SYSCTLS: [(&str, &str); 3] = [
 ];
 /// The other settings. Those of `bridge` appear, turned on, when the module `br_netfilter` is loaded.
 /// Refusals need the mark of their request. A segment outside of the tracked window must be translated, too.
-const SYSCTLS: [(&str, &str); 7] = [
+const SYSCTLS: [(&str, &str); 8] = [
+    ("ipv4/ip_default_ttl", "64"),
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
     ("ipv4/fwmark_reflect", "1"),
