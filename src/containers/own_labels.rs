@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use weft_controller::IgnoredInput;
 use weft_core::{
+    keys::is_of_weft,
     model::ContainerLabels,
     services::{discovery::EXPOSED_PORT, labels::NETWORK},
 };
@@ -159,11 +160,6 @@ fn document(key: &str) -> Option<&'static str> {
     let (first, _) = key.split_once('.')?;
     let mut documents = ["prometheus", "traefik"].into_iter();
     documents.find(|document| first.eq_ignore_ascii_case(document))
-}
-
-fn is_of_weft(key: &str) -> bool {
-    let first = key.split('.').next();
-    first.is_some_and(|first| first.eq_ignore_ascii_case("weft"))
 }
 
 /// Returns the keys that fit into [`NAMED_BYTES_MAX`], those of Weft first.

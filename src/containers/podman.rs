@@ -17,11 +17,14 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 use weft_api::{
     client::{Client, ClientError},
-    http::services::UpdateEndpoint,
-    http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
+    http::{
+        services::UpdateEndpoint,
+        types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
+    },
     null_as_default,
 };
 use weft_core::{
+    keys,
     model::{
         DnsName, Family, INTERNAL_OPTION, LimitError, Mac, MacError, Name, Prefix, Subnet,
         is_internal,
@@ -42,7 +45,7 @@ const INPUT_MAX: u64 = 1024 * 1024;
 /// Version of the plugin API.
 const API_VERSION: &str = "1.0.0";
 /// The option of Podman's network that names the Weft network, if that has another name.
-const NETWORK_OPTION: &str = "weft.network";
+const NETWORK_OPTION: &str = keys::NETWORK;
 /// Maximum number of names of a container.
 const NAMES_MAX: usize = 250;
 /// How long a container waits for the daemon, its networks and a leader, and the interval of the attempts. At boot, Podman starts each

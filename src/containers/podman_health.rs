@@ -23,6 +23,7 @@ use weft_api::{
     http::{Exit, services::UpdateEndpoint},
 };
 use weft_core::{
+    keys::is_of_weft,
     model::{ContainerLabels, EndpointId},
     services::labels::mark_stateful,
 };
@@ -90,10 +91,7 @@ impl FollowedContainer {
             .flat_map(|ports| ports.keys());
         // Podman's configuration can turn off these events, or all.
         let mut lacks_health_events = has_check(&inspected);
-        let is_followed = has_check(&inspected)
-            || labels
-                .keys()
-                .any(|key| key.to_ascii_lowercase().starts_with("weft."));
+        let is_followed = has_check(&inspected) || labels.keys().any(|key| is_of_weft(key));
         if Vec::deserialize(&inspected["Mounts"]).is_ok_and(|mounts| has_state(&mounts)) {
             mark_stateful(&mut labels);
         }

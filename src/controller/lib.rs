@@ -4,6 +4,9 @@
 //! ([`runtime`](weft_transport)). It neither makes decisions for the cluster nor owns persistent state. The steps of an operation
 //! are ordered so that they can be reverted if one fails. A lock for each network separates operations on its endpoints.
 //!
+//! A module uses only those before it in the order that `src/tidy.rs` checks. Services and the policy come after networks and endpoints,
+//! which call them through the trait in `feature`.
+//!
 //! **Invariant:** an endpoint is stored on disk before it is published. An operation runs to its end even if its caller has stopped
 //! waiting.
 
@@ -76,6 +79,8 @@ pub use cluster::bench::{BENCH_NETWORK, BenchKind, BenchPlan};
 pub use cluster::error::is_removal_error;
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use context::faults::Faults;
+#[doc(hidden)]
+pub use context::faults::is_warning_of_network;
 pub use decode::{MessageDirection, decode_any};
 pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges, DenialReport, PolicyTrace};
 #[doc(hidden)]
@@ -83,8 +88,6 @@ pub use diagnosis::{
     DaemonListeners, HostSetup, ask_for_containers, check_host, engine_findings, kernel_finding,
     run_program,
 };
-#[doc(hidden)]
-pub use drivers::warnings::is_warning_of_network;
 #[doc(hidden)]
 pub use endpoints::ignored::IgnoredInput;
 pub use endpoints::inspect::{EndpointDetailView, EntryDetail};

@@ -15,8 +15,10 @@ use weft_core::{
 use weft_raft::ClusterLogUpdate;
 use weft_transport::{PutError, Stopped};
 
-use super::{Controller, ControllerError, Restores, context::pending_removals::FIRST_RETRY};
-use crate::context::VERSION;
+use super::{
+    Controller, ControllerError, Restores,
+    context::{VERSION, pending_removals::FIRST_RETRY},
+};
 
 /// Time limit for running operations when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);

@@ -17,13 +17,10 @@ use weft_store::Store;
 use weft_transport::{Handle, NodeStatus};
 
 use super::{
-    ControllerError, EngineView, Faults, NamedMember, Setup, context::faults::FaultInputs,
+    Certificate, Context, ControllerError, Dependencies, EngineEndpoints, EngineView, Faults,
+    MemberDirectory, NamedMember, Networks, Restores, Setup, TrustServices,
+    context::{OVERLAY, VERSION, faults::FaultInputs, local_store::LocalStore},
     networks::encryption,
-};
-use crate::{
-    Certificate, Context, Dependencies, EngineEndpoints, MemberDirectory, Networks, Restores,
-    TrustServices,
-    context::{OVERLAY, VERSION, local_store::LocalStore},
 };
 
 /// The disk with a node's data file.
@@ -311,4 +308,18 @@ pub struct StatusView {
     pub docker: Option<DockerEngine>,
     /// Other faults that this node has found.
     pub faults: Faults,
+}
+
+impl StatusView {
+    /// Returns the leader, unless it is down. Only voters detect missing heartbeats; other nodes keep the last leader until a new one
+    /// is elected.
+    #[doc(hidden)]
+    pub fn live_leader(&self, members: &[NamedMember]) -> Option<NodeId> {
+        let is_down = |node: &NodeId| {
+            let mut down = members.iter().filter(|view| !view.member.state.is_alive());
+            down.any(|view| view.member.node == *node)
+        };
+        let is_voter = self.raft.voters.contains(&self.node);
+        self.leader.filter(|leader| is_voter || !is_down(leader))
+    }
 }

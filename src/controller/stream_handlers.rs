@@ -15,10 +15,13 @@ use weft_transport::{
 
 use super::{
     Controller, ControllerError, TrustServices,
-    cluster::{forward::Forwarder, requests::MemberRequest},
+    cluster::{
+        error::{REMOVED, is_removal_error},
+        forward::Forwarder,
+        requests::MemberRequest,
+    },
     diagnosis::DiagnosisAnswers,
 };
-use crate::cluster::error::{REMOVED, is_removal_error};
 
 impl Handler for Controller {
     fn call(

@@ -15,8 +15,6 @@ use weft_core::{
 use weft_driver::{EncryptionView, InterfaceName, Route, SandboxPlace, Scope};
 use weft_transport::TransitionView;
 
-use crate::status::StatusView;
-
 /// `POST /v1/networks`: the network to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -246,20 +244,6 @@ pub struct TableSummary {
     pub name: TableName,
     /// Number of visible entries.
     pub entries: u64,
-}
-
-impl StatusView {
-    /// Returns the leader, unless it is down. Only voters detect missing heartbeats; other nodes keep the last leader until a new one
-    /// is elected.
-    #[doc(hidden)]
-    pub fn live_leader(&self, members: &[NamedMember]) -> Option<NodeId> {
-        let is_down = |node: &NodeId| {
-            let mut down = members.iter().filter(|view| !view.member.state.is_alive());
-            down.any(|view| view.member.node == *node)
-        };
-        let is_voter = self.raft.voters.contains(&self.node);
-        self.leader.filter(|leader| is_voter || !is_down(leader))
-    }
 }
 
 /// The container engine of this node's host.

@@ -6,6 +6,8 @@
 pub mod allocator;
 pub mod diagnosis;
 pub mod ipam;
+#[doc(hidden)]
+pub mod keys;
 pub mod membership;
 pub mod model;
 pub mod netdb;

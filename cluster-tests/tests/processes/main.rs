@@ -21,6 +21,7 @@ mod host_addresses;
 mod host_faults;
 mod ipams;
 mod joining;
+mod keys;
 mod lab;
 mod leaving;
 mod lifecycle;
@@ -28,6 +29,8 @@ mod members;
 mod name_lookup;
 mod open_files;
 mod packages;
+#[cfg(debug_assertions)]
+mod panics;
 mod plugin_faults;
 mod plugins;
 mod policy;

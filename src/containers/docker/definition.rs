@@ -6,22 +6,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-pub(super) use weft_controller::DEFINITION_OPTION;
 use weft_controller::{PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
+    keys,
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
     overlay::{ENCRYPTED_OPTION, is_encrypted},
     policy::{MODE_OPTION, NetworkPolicy, differing_option},
 };
 
+pub(super) use weft_controller::DEFINITION_OPTION;
+
 /// Driver option or IPAM option of a Docker network with the name of its Weft network. Also a label with its id.
-pub(super) const NETWORK_OPTION: &str = "weft.network";
+pub(super) const NETWORK_OPTION: &str = keys::NETWORK;
 /// Driver option of a Docker network that only keeps the engine's bridges out of a subnet.
-pub(super) const RESERVED_OPTION: &str = "weft.reserved";
+pub(super) const RESERVED_OPTION: &str = keys::RESERVED;
 /// Driver option with the beginning of the names of containers' interfaces.
 pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 /// Driver option of an endpoint with its MAC address. Docker 25 to 28 ignore the usual setting when they connect an existing container.
-pub(super) const MAC_OPTION: &str = "weft.mac";
+pub(super) const MAC_OPTION: &str = keys::MAC;
 const VERSION_LABEL: &str = "com.docker.compose.version";
 /// Options that newer engines add themselves.
 const ADDED_BY_ENGINE: [&str; 2] = [

@@ -24,7 +24,9 @@ use weft_transport::{Handle, Stopped, clock::next_tick, streams::Dialer};
 
 use super::{
     Context, ControllerError, Dependencies, MemberDirectory,
-    context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
+    context::{
+        local_store::LocalStore, lookups::address_requests, network_locks::NetworkLocks, propose,
+    },
 };
 
 /// Interval of the check for unused leases, and the same after a release or while a lease could not be returned.
@@ -74,7 +76,7 @@ impl AddressLeases {
         wanted: &[IpAddr],
     ) -> Result<Vec<Prefix>, ControllerError> {
         let mut taken = Vec::new();
-        for (family, wanted) in requests(network, wanted)? {
+        for (family, wanted) in address_requests(network, wanted)? {
             match self.take_address(leases, network, family, wanted).await {
                 Ok(address) => taken.extend(address),
                 Err(error) => {
@@ -455,28 +457,6 @@ fn is_definite_failure(error: &ControllerError) -> bool {
             | ControllerError::Older(_)
             | ControllerError::NoSuchNetwork(_)
     )
-}
-
-/// Returns the requested address for each family of the network.
-pub(super) fn requests(
-    network: &NetworkRecord,
-    wanted: &[IpAddr],
-) -> Result<Vec<(Family, Option<IpAddr>)>, ControllerError> {
-    let mut left = wanted.to_vec();
-    let mut requests = Vec::new();
-    for family in network.families() {
-        let at = left
-            .iter()
-            .position(|address| Family::of(*address) == family);
-        requests.push((family, at.map(|at| left.remove(at))));
-    }
-    match left.first() {
-        None => Ok(requests),
-        Some(address) => Err(ControllerError::NoSubnet {
-            network: network.name.clone(),
-            address: *address,
-        }),
-    }
 }
 
 pub(super) fn with_length(network: &NetworkRecord, address: IpAddr) -> Option<Prefix> {

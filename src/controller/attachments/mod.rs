@@ -30,10 +30,10 @@ use super::{
     },
     endpoints::sandboxes,
     error::ignore_refusal,
+    feature::NetworkFeatures,
     ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
     networks::encryption,
 };
-use crate::feature::NetworkFeatures;
 
 /// First and maximum delay before a retry.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));

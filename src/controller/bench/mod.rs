@@ -33,9 +33,9 @@ use self::{
 };
 use super::{
     Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
-    NetworkTables, Networks, cluster::ClusterClient,
+    NetworkTables, Networks,
+    cluster::{ClusterClient, bench::BenchRequest},
 };
-use crate::cluster::bench::BenchRequest;
 
 pub use self::results::{
     BenchDetails, BenchEvent, BenchNode, BenchRun, BenchSeries, DetailedBenchRun, SkippedNode,

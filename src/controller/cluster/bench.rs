@@ -3,13 +3,16 @@
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::model::{EndpointId, NetworkId, NetworkRecord, NodeId};
+use weft_core::{
+    keys,
+    model::{EndpointId, NetworkId, NetworkRecord, NodeId},
+};
 
 /// The name of the network that exists during a benchmark.
 pub const BENCH_NETWORK: &str = "weft-bench";
 
 /// The option of that network with the id of the coordinator. Drivers ignore options with a dot.
-pub(crate) const COORDINATOR_OPTION: &str = "weft.bench";
+pub(crate) const COORDINATOR_OPTION: &str = keys::COORDINATOR;
 
 /// What a benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Encode, Decode)]

@@ -140,6 +140,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Returns whether a warning of the data plane concerns the subnets of this network. The status in the API has only the texts.
+pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
+    warning.contains(&format!(" of network {network} "))
+}
+
 #[cfg(test)]
 mod tests {
     use weft_core::diagnosis::fault::{FaultCode, FaultSubject};

@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_core::{
-    model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
+    model::{
+        EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId, NodeRecord,
+    },
     overlay::is_encrypted,
     tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES, Row},
 };
@@ -161,4 +163,26 @@ pub(crate) fn has_address(record: &EndpointRecord, network: NetworkId, address: 
 /// Returns whether it is an overlay network without encryption.
 pub(crate) fn is_plain(network: &NetworkRecord) -> bool {
     network.driver.as_str() == OVERLAY && !is_encrypted(&network.options)
+}
+
+/// Returns the requested address for each family of the network.
+pub(crate) fn address_requests(
+    network: &NetworkRecord,
+    wanted: &[IpAddr],
+) -> Result<Vec<(Family, Option<IpAddr>)>, ControllerError> {
+    let mut left = wanted.to_vec();
+    let mut requests = Vec::new();
+    for family in network.families() {
+        let at = left
+            .iter()
+            .position(|address| Family::of(*address) == family);
+        requests.push((family, at.map(|at| left.remove(at))));
+    }
+    match left.first() {
+        None => Ok(requests),
+        Some(address) => Err(ControllerError::NoSubnet {
+            network: network.name.clone(),
+            address: *address,
+        }),
+    }
 }

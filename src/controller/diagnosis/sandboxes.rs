@@ -17,6 +17,7 @@ use tokio::{
 };
 use weft_core::{
     diagnosis::evidence::{ContainerInterface, ExpectedInterface},
+    keys::parse_boolean,
     model::{EndpointId, Name, NetworkId, NetworkRecord, PortProtocol},
     services::labels,
     tables::CONTAINER_LABELS,
@@ -109,7 +110,7 @@ impl ProbeSandboxes {
         let of_container = record(&stored, CONTAINER_LABELS).unwrap_or_default();
         let is_excluded = of_container
             .get(labels::PROBE)
-            .is_some_and(|value| value.eq_ignore_ascii_case("false"));
+            .is_some_and(|value| parse_boolean(value) == Some(false));
         // The sandbox of a virtual machine is not a path.
         let path = Some(Path::new(&sandbox.path)).filter(|path| path.is_absolute() && !is_excluded);
         let Some(open) = path.and_then(|path| OpenSandbox::at(path).ok()?) else {

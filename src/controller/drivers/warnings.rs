@@ -92,11 +92,6 @@ impl FaultSource for DataplaneFaults {
     }
 }
 
-/// Returns whether a warning of the data plane concerns the subnets of this network. The status in the API has only the texts.
-pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
-    warning.contains(&format!(" of network {network} "))
-}
-
 struct WarningNames {
     own: Name,
     nodes: BTreeMap<NodeId, Name>,
@@ -162,6 +157,7 @@ impl WarningNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::is_warning_of_network;
 
     #[test]
     fn text_of_a_warning_identifies_its_network() {

@@ -27,10 +27,13 @@ use weft_store::{EngineNotes, StoredContainer, StoredEndpoint};
 use crate::{
     AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints, EngineEndpoint,
     EngineView, EntryPublisher, IpamDrivers, Networks, ReservedAddress,
-    addresses::{needs_leader, requests, with_length},
+    addresses::{needs_leader, with_length},
     cluster::requests::AddressQuery,
     context::{
-        entropy, local_store::LocalStore, lookups::has_address, network_locks::NetworkLocks,
+        entropy,
+        local_store::LocalStore,
+        lookups::{address_requests, has_address},
+        network_locks::NetworkLocks,
     },
     endpoints::{mac_of, sandboxes::is_without_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
@@ -680,7 +683,7 @@ impl EngineEndpoints {
             return Err(ControllerError::EndpointExists { network, name });
         }
         let mut prefixes = Vec::new();
-        for (_, address) in requests(network, &addresses)? {
+        for (_, address) in address_requests(network, &addresses)? {
             let Some(address) = address else { continue };
             let own = self.store.own_endpoint_at(network.id, address).await?;
             if own.is_some() {

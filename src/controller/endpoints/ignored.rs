@@ -13,12 +13,13 @@ use weft_core::{
         fault::{FaultCode, FaultSubject, NodeFault},
         quote,
     },
+    keys::{self, KEYS},
     model::{
         ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
         printable,
     },
-    policy::{ALLOW, NetworkPolicy},
-    services::labels::{self, NETWORK, PROPERTIES, SERVICE},
+    policy::NetworkPolicy,
+    services::labels,
 };
 use weft_driver::bridge_options;
 
@@ -33,7 +34,7 @@ use crate::{
 };
 
 /// The label that transports an [`IgnoredInput`] as JSON. Daemons of earlier releases would reject another field in the request.
-const IGNORED_LABEL: &str = "weft.ignored";
+const IGNORED_LABEL: &str = keys::IGNORED;
 /// Maximum number of images that are remembered as logged. At the limit all are forgotten, and logged again.
 const IMAGES_MAX: usize = 1_024;
 /// Maximum number of endpoints with a warning. At the limit one is evicted, which may belong to a removed endpoint.
@@ -253,12 +254,12 @@ fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = NodeFault> {
     })
 }
 
-/// Returns the labels of services and the policy that are among these keys, in lower case, and the prefixes of those for discovery.
+/// Returns the labels of Weft that are among these keys, in lower case, and the prefixes of those for discovery.
 fn keys_of_weft(keys: &[String]) -> Vec<String> {
-    let known = [SERVICE]
-        .into_iter()
-        .chain(PROPERTIES)
-        .chain([NETWORK, ALLOW]);
+    let known = KEYS
+        .iter()
+        .filter(|key| key.of_user.is_some())
+        .map(|key| key.name);
     let found = known.filter(|known| keys.iter().any(|key| key.eq_ignore_ascii_case(known)));
     let lower_case = keys.iter().map(|key| key.to_ascii_lowercase());
     let lower_case: Vec<String> = lower_case.filter(|key| key != "traefik.enable").collect();
@@ -271,6 +272,5 @@ fn keys_of_weft(keys: &[String]) -> Vec<String> {
 /// Returns whether Weft reads labels with this key in a network.
 fn is_read(network: &NetworkRecord, key: &str) -> bool {
     let label = ContainerLabels::from([(key.to_owned(), String::new())]);
-    key.to_ascii_lowercase().starts_with("weft.")
-        || !labels::replicated(network, &network.name, &label).is_empty()
+    keys::is_of_weft(key) || !labels::replicated(network, &network.name, &label).is_empty()
 }

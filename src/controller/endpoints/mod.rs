@@ -13,6 +13,7 @@ mod repair;
 pub(super) mod sandboxes;
 mod separate_volumes;
 mod taps;
+mod unused_keys;
 
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 
@@ -31,12 +32,14 @@ use weft_transport::Handle;
 use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest,
-    context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
+    context::{
+        entropy, host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks,
+    },
     endpoints::{names::with_aliases, sandboxes::remember_sandbox},
+    feature::NetworkFeatures,
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
     networks::{encryption::check_plain_join, mtu},
 };
-use crate::{context::host_guard::HostGuard, feature::NetworkFeatures};
 
 /// Creates endpoints, and joins them to sandboxes.
 #[derive(Clone)]
@@ -54,6 +57,7 @@ pub struct Endpoints {
     features: NetworkFeatures,
     lost: sandboxes::LostSandboxes,
     ignored: Arc<ignored::IgnoredInputs>,
+    _unused_keys: Arc<unused_keys::UnusedKeys>,
     _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
     _separate_volumes: Arc<separate_volumes::SeparateVolumes>,
 }
@@ -89,6 +93,9 @@ impl Endpoints {
                     context: context.clone(),
                     handle: parts.handle.clone(),
                 }),
+            _unused_keys: context
+                .faults()
+                .register(unused_keys::UnusedKeys(LocalStore::new(&parts.store))),
             _duplicate_macs: context.faults().register(duplicate_macs::DuplicateMacs {
                 context: context.clone(),
                 handle: parts.handle.clone(),

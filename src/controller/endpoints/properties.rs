@@ -11,7 +11,7 @@ use weft_core::{
 use weft_store::StoredEndpoint;
 use weft_transport::clock;
 
-use super::names::refresh_aliases;
+use super::{names::refresh_aliases, unused_keys};
 use crate::{ControllerError, EndpointView, Endpoints};
 
 /// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
@@ -126,7 +126,8 @@ impl UpdateEndpoint {
         let is_ready = !readiness.is_unhealthy && !readiness.is_draining;
         set_record(endpoint, READINESS, (!is_ready).then_some(&readiness));
         if let Some(all) = &self.labels {
-            let chosen = labels::replicated(network, &endpoint.record.name, all);
+            let mut chosen = labels::replicated(network, &endpoint.record.name, all);
+            chosen.extend(unused_keys::of_labels(network, all));
             let stored = record(endpoint, CONTAINER_LABELS).unwrap_or_default();
             if let Some(chosen) = labels::changed(stored, chosen, clock::wall()) {
                 set_record(

@@ -10,8 +10,12 @@ pub(super) mod journal;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use weft_core::model::{
-    EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet,
+use weft_core::{
+    keys::{
+        ALLOCATION_REASON, ALLOCATION_STAGE, IPAM, IPAM_DRIVER, IPAM_OPTION, IPAM_POOL, IPAM_RANGE,
+        IPAM_RESERVED, IPAM_SPACE,
+    },
+    model::{EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet},
 };
 use weft_driver::{
     AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest, Registry,
@@ -22,20 +26,9 @@ use weft_transport::RetryLog;
 
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, SubnetRequest,
-    addresses::requests,
-    context::{local_store::LocalStore, network_locks::NetworkLocks},
+    context::{local_store::LocalStore, lookups::address_requests, network_locks::NetworkLocks},
     ipam::journal::ReleaseScope,
-    networks::allocation,
 };
-
-/// Prefix of these options.
-const OPTION_PREFIX: &str = "weft.ipam.";
-const DRIVER: &str = "weft.ipam.driver";
-const SPACE: &str = "weft.ipam.space";
-const POOL: &str = "weft.ipam.pool.";
-const RANGE: &str = "weft.ipam.range.";
-const RESERVED: &str = "weft.ipam.reserved.";
-const OPTION: &str = "weft.ipam.option.";
 
 /// The endpoint that gets an address, and its MAC address if known.
 #[derive(Clone, Copy)]
@@ -83,12 +76,12 @@ impl NetworkIpam {
         };
         let pools = network.subnets.iter().enumerate();
         let pools = pools.filter_map(|(at, subnet)| {
-            let reserved = options.get(&format!("{RESERVED}{at}"));
+            let reserved = options.get(&format!("{IPAM_RESERVED}{at}"));
             let reserved = reserved.map(String::as_str).unwrap_or_default();
             Some(ReservedPool {
-                id: options.get(&format!("{POOL}{at}"))?.clone(),
+                id: options.get(&format!("{IPAM_POOL}{at}"))?.clone(),
                 range: options
-                    .get(&format!("{RANGE}{at}"))
+                    .get(&format!("{IPAM_RANGE}{at}"))
                     .and_then(|range| Some(Prefix(range.parse().ok()?))),
                 gateway: subnet.gateway,
                 reserved: reserved
@@ -98,9 +91,9 @@ impl NetworkIpam {
             })
         });
         Some(Self {
-            driver: Name::new(options.get(DRIVER)?).ok()?,
-            space: options.get(SPACE).cloned().unwrap_or_default(),
-            options: ours(OPTION)
+            driver: Name::new(options.get(IPAM_DRIVER)?).ok()?,
+            space: options.get(IPAM_SPACE).cloned().unwrap_or_default(),
+            options: ours(IPAM_OPTION)
                 .map(|(name, value)| (name.to_owned(), value.clone()))
                 .collect(),
             pools: pools.collect(),
@@ -108,19 +101,19 @@ impl NetworkIpam {
     }
 
     fn write(&self, options: &mut BTreeMap<String, String>) {
-        options.insert(DRIVER.to_owned(), self.driver.to_string());
-        options.insert(SPACE.to_owned(), self.space.clone());
+        options.insert(IPAM_DRIVER.to_owned(), self.driver.to_string());
+        options.insert(IPAM_SPACE.to_owned(), self.space.clone());
         for (name, value) in &self.options {
-            options.insert(format!("{OPTION}{name}"), value.clone());
+            options.insert(format!("{IPAM_OPTION}{name}"), value.clone());
         }
         for (at, pool) in self.pools.iter().enumerate() {
-            options.insert(format!("{POOL}{at}"), pool.id.clone());
+            options.insert(format!("{IPAM_POOL}{at}"), pool.id.clone());
             if let Some(range) = pool.range {
-                options.insert(format!("{RANGE}{at}"), range.to_string());
+                options.insert(format!("{IPAM_RANGE}{at}"), range.to_string());
             }
             if !pool.reserved.is_empty() {
                 let reserved: Vec<String> = pool.reserved.iter().map(IpAddr::to_string).collect();
-                options.insert(format!("{RESERVED}{at}"), reserved.join(","));
+                options.insert(format!("{IPAM_RESERVED}{at}"), reserved.join(","));
             }
         }
     }
@@ -163,14 +156,16 @@ impl NetworkIpam {
 
 /// Returns the network record without Weft's own options, for the network's driver.
 pub(super) fn for_driver(mut network: NetworkRecord) -> NetworkRecord {
-    let is_own = |name: &str| name.starts_with(OPTION_PREFIX) || allocation::is_own(name);
     network.options.retain(|name, _| !is_own(name));
     network
 }
 
+fn is_own(option: &str) -> bool {
+    option.starts_with(IPAM) || [ALLOCATION_STAGE, ALLOCATION_REASON].contains(&option)
+}
+
 /// Rejects options that only Weft may set.
 pub(super) fn check_options(options: &BTreeMap<String, String>) -> Result<(), DriverError> {
-    let is_own = |name: &str| name.starts_with(OPTION_PREFIX) || allocation::is_own(name);
     match options.iter().find(|(name, _)| is_own(name)) {
         Some((option, value)) => Err(DriverError::Option {
             option: option.clone(),
@@ -276,7 +271,7 @@ impl IpamDrivers {
         address_owner: AddressOwner,
     ) -> Result<Vec<Prefix>, ControllerError> {
         let mut given = Vec::new();
-        for (family, wanted) in requests(network, wanted)? {
+        for (family, wanted) in address_requests(network, wanted)? {
             match self
                 .ask_address(ipam, network, family, wanted, address_owner)
                 .await

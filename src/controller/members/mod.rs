@@ -22,8 +22,8 @@ use weft_transport::{Handle, MembershipView};
 
 use super::{
     Context, ControllerError, Dependencies, NamedMember, context::local_store::LocalStore,
+    view::NamedTransition,
 };
-use crate::view::NamedTransition;
 
 /// Interval of the check while a request waits for the records of a member.
 const CHECK_EVERY: Duration = Duration::from_millis(20);

@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
     allocator::Action,
+    keys::{ALLOCATION_REASON, ALLOCATION_STAGE},
     model::{Name, NetworkId, NetworkRecord, driver_name},
 };
 use weft_driver::{DriverError, NetworkAllocator, Registry, RegistryError};
@@ -28,10 +29,8 @@ use crate::{
     ipam::for_driver,
 };
 
-const STAGE: &str = "weft.allocation";
 const STAGE_PENDING: &str = "wanted";
 const STAGE_ALLOCATED: &str = "made";
-const REASON: &str = "weft.allocation.reason";
 
 /// Time limit for an allocation before the creation of the network fails. Longer than the limit of an allocator call.
 const ALLOCATED_WITHIN: Duration = Duration::from_secs(20);
@@ -40,33 +39,28 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// Maximum length of an error text that is stored in the network's options, in bytes.
 const REASON_MAX: usize = 1_000;
 
-/// Returns whether an option is internal to this module.
-pub(crate) fn is_own(name: &str) -> bool {
-    name == STAGE || name == REASON
-}
-
 /// Marks a network as waiting for its allocator.
 pub(super) fn mark_awaiting_allocator(options: &mut BTreeMap<String, String>) {
-    options.insert(STAGE.to_owned(), STAGE_PENDING.to_owned());
+    options.insert(ALLOCATION_STAGE.to_owned(), STAGE_PENDING.to_owned());
 }
 
 /// Returns whether a network waits for its allocator.
 pub(crate) fn awaits_allocator(network: &NetworkRecord) -> bool {
     network
         .options
-        .get(STAGE)
+        .get(ALLOCATION_STAGE)
         .is_some_and(|at| at == STAGE_PENDING)
 }
 
 fn is_allocated(network: &NetworkRecord) -> bool {
     network
         .options
-        .get(STAGE)
+        .get(ALLOCATION_STAGE)
         .is_some_and(|at| at == STAGE_ALLOCATED)
 }
 
 fn reason(network: &NetworkRecord) -> Option<&String> {
-    network.options.get(REASON)
+    network.options.get(ALLOCATION_REASON)
 }
 
 /// Requests the options of new networks from the allocators of their drivers.
@@ -190,8 +184,8 @@ impl NetworkAllocators {
         };
         let mut options = network.options.clone();
         options.extend(answered);
-        options.insert(STAGE.to_owned(), STAGE_ALLOCATED.to_owned());
-        options.remove(REASON);
+        options.insert(ALLOCATION_STAGE.to_owned(), STAGE_ALLOCATED.to_owned());
+        options.remove(ALLOCATION_REASON);
         self.replace_options(network, options).await
     }
 
@@ -237,7 +231,7 @@ impl NetworkAllocators {
         let end = text.floor_char_boundary(REASON_MAX);
         text.truncate(end);
         let mut options = network.options.clone();
-        options.insert(REASON.to_owned(), text);
+        options.insert(ALLOCATION_REASON.to_owned(), text);
         if let Err(error) = self.replace_options(network, options).await {
             tracing::debug!(network = %network.name, %error, "cannot publish why the network is not allocated");
         }

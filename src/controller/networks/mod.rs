@@ -30,12 +30,9 @@ use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
     ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
     cluster::ClusterClient,
-    context::{local_store::LocalStore, propose},
-    ipam::{NetworkIpam, check_options},
-};
-use crate::{
-    context::{OVERLAY, host_guard::HostGuard},
+    context::{OVERLAY, host_guard::HostGuard, local_store::LocalStore, propose},
     feature::NetworkFeatures,
+    ipam::{NetworkIpam, check_options},
 };
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use weft_core::{
     allocator::AllocatorError,
+    keys,
     model::{NetworkId, NetworkRecord, Prefix},
     services::reservations::is_reservation,
     tables::{SERVICES, is_reserved},
@@ -19,7 +20,7 @@ use crate::{
 };
 
 /// Option of a network with its definition in Docker or Compose.
-pub const DEFINITION_OPTION: &str = "weft.docker";
+pub const DEFINITION_OPTION: &str = keys::DEFINITION;
 /// The label in that definition with the name of the Compose project.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Time limit for the answer of a node.

@@ -30,9 +30,9 @@ use super::{
     NetworkAttachments, TrustServices,
     cluster::requests::MemberRequest,
     context::{faults::FaultReporter, local_store::LocalStore},
+    feature::NetworkFeatures,
     members::versions::actions_version,
 };
-use crate::feature::NetworkFeatures;
 
 /// First and maximum pause before a comparison is repeated.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));

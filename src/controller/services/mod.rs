@@ -48,14 +48,13 @@ use weft_transport::Handle;
 use self::{balancers::Balancers, define::change_of, hosts::Hosts, reply_routes::RoutedSandboxes};
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
-    ServiceError, addresses,
-    cluster::ClusterClient,
-    context::{faults::FaultReporter, local_store::LocalStore, propose},
+    ServiceError,
+    cluster::{ClusterClient, requests::EffectQuery},
+    context::{
+        OVERLAY, faults::FaultReporter, host_guard::HostGuard, local_store::LocalStore,
+        lookups::address_requests, propose,
+    },
     ipam::NetworkIpam,
-};
-use crate::{
-    cluster::requests::EffectQuery,
-    context::{OVERLAY, host_guard::HostGuard},
 };
 
 pub use self::labelled::BEFORE_LABEL_ERROR;
@@ -378,7 +377,7 @@ impl Services {
         let Some(spec) = &change.spec else {
             return Ok(());
         };
-        addresses::requests(network, &change.addresses)?;
+        address_requests(network, &change.addresses)?;
         check_driver(network)?;
         if NetworkIpam::of(network).is_some() {
             return Err(unsupported(

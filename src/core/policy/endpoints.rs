@@ -7,6 +7,7 @@ use std::{
 
 use super::{ALLOW, AllowError, AllowList, NetworkPolicy, PolicySource, label::LENGTH_MAX};
 use crate::{
+    keys,
     model::{
         ContainerLabels, DnsName, EndpointId, EndpointRecord, Key, NodeId, PolicyRecord, TableName,
         Value,
@@ -16,7 +17,7 @@ use crate::{
 };
 
 /// The only label of a container until its runtime reports the real ones.
-pub const PENDING_LABEL: &str = "weft.pending";
+pub const PENDING_LABEL: &str = keys::PENDING;
 /// Number of hexadecimal digits in a name that an engine derives from an id.
 const SHORT_ID: usize = 12;
 

@@ -11,12 +11,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    keys,
     model::{DnsName, Port, PortProtocol, as_text, strings},
     services::labels::list,
 };
 
 /// The label of a container, and the option of a network for all its containers.
-pub const ALLOW: &str = "weft.allow";
+pub const ALLOW: &str = keys::ALLOW;
 /// Maximum length of a list in bytes, and maximum number of its ports. A larger one is invalid.
 pub(super) const LENGTH_MAX: usize = 4_096;
 const PORTS_MAX: usize = 1_024;

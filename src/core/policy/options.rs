@@ -6,12 +6,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ALLOW, AllowError, AllowList};
-use crate::model::{Name, NetworkRecord};
+use crate::{
+    keys,
+    model::{Name, NetworkRecord},
+};
 
 /// The option with the [`PolicyMode`].
-pub const MODE_OPTION: &str = "weft.policy";
+pub const MODE_OPTION: &str = keys::POLICY;
 /// The number of changes of the policy. By it, a node recognises the older record of a restored cluster.
-pub const REVISION_OPTION: &str = "weft.policy.revision";
+pub const REVISION_OPTION: &str = keys::POLICY_REVISION;
 /// The only driver with policies.
 const OVERLAY: &str = "overlay";
 

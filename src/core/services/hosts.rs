@@ -5,10 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::{EndpointId, LabelError, Labels, Name, NetworkId, NetworkRecord, NodeId, mix};
+use crate::{
+    keys,
+    model::{EndpointId, LabelError, Labels, Name, NetworkId, NetworkRecord, NodeId, mix},
+};
 
 /// The option of a network that selects the hosts that join it: `all`, or a label `KEY=VALUE` of their nodes.
-pub const HOSTS_OPTION: &str = "weft.hosts";
+pub const HOSTS_OPTION: &str = keys::HOSTS;
 /// Names of other interfaces of Weft, after the prefix.
 const TAKEN: [&str; 2] = ["wg", "uplink"];
 /// Maximum length of a network's name in the name of an interface.

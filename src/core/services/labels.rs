@@ -6,39 +6,40 @@ use super::{
     balancer::lower_case, choice::BackendDistance, discovery, ports::MappingRange,
     reservations::is_reservation,
 };
-use crate::model::{
-    ContainerLabels, Name, NetworkRecord, PORTS_MAX, PortError, PortMapping, ServiceSpec,
-    UnixMillis,
+use crate::{
+    keys::{self, TOO_LARGE},
+    model::{
+        ContainerLabels, Name, NetworkRecord, PORTS_MAX, PortError, PortMapping, ServiceSpec,
+        UnixMillis,
+    },
 };
 
 /// The name of the service of which the container is a backend.
-pub const SERVICE: &str = "weft.service";
+pub const SERVICE: &str = keys::SERVICE;
 /// The published ports of that service, separated by commas.
-pub const PUBLISH: &str = "weft.publish";
+pub const PUBLISH: &str = keys::PUBLISH;
 /// The ports of its address.
-pub const PORTS: &str = "weft.ports";
+pub const PORTS: &str = keys::PORTS;
 /// Whether it is sticky.
-pub const STICKY: &str = "weft.sticky";
+pub const STICKY: &str = keys::STICKY;
 /// The addresses of hosts at which its published ports are open.
-pub const ON: &str = "weft.on";
+pub const ON: &str = keys::ON;
 /// Whether nodes use their own backends first, or those of their zone.
-pub const PREFER: &str = "weft.prefer";
+pub const PREFER: &str = keys::PREFER;
 /// The labels that give a service its properties.
 #[doc(hidden)]
 pub const PROPERTIES: [&str; 5] = [PUBLISH, PORTS, STICKY, ON, PREFER];
 /// The only network in which the labels apply, for a container in several.
-pub const NETWORK: &str = "weft.network";
+pub const NETWORK: &str = keys::NETWORK;
 /// `false` excludes a container from the probes of the diagnosis.
 #[doc(hidden)]
-pub const PROBE: &str = "weft.probe";
+pub const PROBE: &str = keys::PROBE;
 /// `true` states that a container with a volume is meant to run on several hosts.
 #[doc(hidden)]
-pub const REPLICAS: &str = "weft.replicas";
+pub const REPLICAS: &str = keys::REPLICAS;
 /// Added for the other containers of Compose with a volume: `PROJECT/SERVICE`.
 #[doc(hidden)]
-pub const STATEFUL: &str = "weft.compose.stateful";
-/// Replaces labels that exceed [`LABELS_MAX`].
-const TOO_LARGE: &str = "weft.too-large";
+pub const STATEFUL: &str = keys::STATEFUL;
 /// The name of a container's service in its Compose file.
 pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The name of that file's project.
@@ -46,17 +47,17 @@ pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// `True` for a container of `docker compose run`, which has the labels of its service, and another command.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Added for a container of a Compose project with a service: the project.
-pub(super) const PROJECT: &str = "weft.compose.project";
+pub(super) const PROJECT: &str = keys::PROJECT;
 /// Added with it if the name of the service is that in the Compose file.
-pub(super) const DEFAULT_NAME: &str = "weft.compose.default-name";
+pub(super) const DEFAULT_NAME: &str = keys::DEFAULT_NAME;
 /// Added with it: the time at which the node of the container has received these labels.
-pub(super) const SINCE: &str = "weft.compose.since";
+pub(super) const SINCE: &str = keys::SINCE;
 /// Added by the node of the container while its service [belongs](super::claims) to another project: that project.
-pub const OWNER: &str = "weft.compose.owner";
+pub const OWNER: &str = keys::OWNER;
 /// Maximum number of characters of a project's name that are replicated and compared.
 const PROJECT_MAX: usize = 255;
 /// The option of a network with the prefixes of further labels to replicate, separated by commas. Others may contain secrets.
-pub const LABELS_OPTION: &str = "weft.labels";
+pub const LABELS_OPTION: &str = keys::LABELS;
 /// Maximum length of the replicated keys and values of a container, in bytes. Beyond it, none is replicated, and the status shows that.
 const LABELS_MAX: usize = 4_096;
 
@@ -171,7 +172,7 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
 #[doc(hidden)]
 pub fn mark_stateful(all: &mut ContainerLabels) {
     let is_replica = all.iter().any(|(key, value)| {
-        key.eq_ignore_ascii_case(REPLICAS) && value.trim().eq_ignore_ascii_case("true")
+        key.eq_ignore_ascii_case(REPLICAS) && keys::parse_boolean(value) == Some(true)
     });
     if let Some(project) = all.get(COMPOSE_PROJECT)
         && let Some(service) = all.get(COMPOSE_SERVICE)
@@ -253,8 +254,7 @@ pub fn service(
     };
     let name = lower_case(name).ok_or_else(|| ContainerLabelError::Name(name.clone()))?;
     let sticky = labels.get(STICKY).map_or(Ok(false), |value| {
-        let sticky = value.to_ascii_lowercase().parse();
-        sticky.or(Err(ContainerLabelError::Sticky(value.clone())))
+        keys::parse_boolean(value).ok_or_else(|| ContainerLabelError::Sticky(value.clone()))
     })?;
     let spec = ServiceSpec {
         ports: mappings(labels, PORTS)?,

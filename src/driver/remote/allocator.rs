@@ -19,7 +19,10 @@ use crate::{
     Allocation, DriverError, NetworkAllocator, Options,
     allocator::ALLOCATED,
     contract::reject_change,
-    core::model::{NetworkId, NetworkRecord},
+    core::{
+        keys,
+        model::{NetworkId, NetworkRecord},
+    },
     former_names::former_names,
     plugin::CallError,
 };
@@ -29,7 +32,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum number of options in a response.
 const OPTIONS_MAX: usize = 256;
 /// The prefix of Weft's own options.
-const OPTION_PREFIX: &str = "weft.";
+const OPTION_PREFIX: &str = keys::PREFIX;
 
 /// An allocator in another process. Each instance is used until the process ends or restarts.
 pub(super) struct RemoteAllocator {

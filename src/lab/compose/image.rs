@@ -4,13 +4,11 @@ use std::{fs, path::Path};
 
 use anyhow::Context;
 use tokio::process::Command;
+use weft_core::keys::COMPOSE_IMAGE;
 
 use super::containers::{docker, printed};
 
 const DOCKERFILE: &str = include_str!("../../../Dockerfile");
-
-/// Marks the images that [`build`] has built.
-const LABEL: &str = "weft.compose-image";
 
 /// Builds the image `tag`.
 pub async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {
@@ -29,7 +27,16 @@ pub async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {
     }
     fs::write(context.path().join("Dockerfile"), recipe())?;
     let context = context.path().to_string_lossy();
-    docker(&["build", "--quiet", "--label", LABEL, "--tag", tag, &context]).await?;
+    docker(&[
+        "build",
+        "--quiet",
+        "--label",
+        COMPOSE_IMAGE,
+        "--tag",
+        tag,
+        &context,
+    ])
+    .await?;
     Ok(())
 }
 
@@ -38,7 +45,7 @@ pub(crate) async fn remove(tag: &str) -> anyhow::Result<()> {
     let built = docker(&[
         "images",
         "--quiet",
-        &format!("--filter=label={LABEL}"),
+        &format!("--filter=label={COMPOSE_IMAGE}"),
         &with_version(tag),
     ])
     .await?;

@@ -7,14 +7,15 @@ use super::{
     traefik_options::{TraefikOption, boolean, split_index},
 };
 use crate::{
+    keys,
     model::{ContainerLabels, Name},
     services::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE},
 };
 
 /// The label in which a runtime reports the lowest TCP port that a container exposes.
-pub const EXPOSED_PORT: &str = "weft.exposed-port";
+pub const EXPOSED_PORT: &str = keys::EXPOSED_PORT;
 /// Added with it: the name of the router and the service of a container that names none.
-pub(super) const DEFAULT_NAME: &str = "weft.traefik-name";
+pub(super) const DEFAULT_NAME: &str = keys::TRAEFIK_NAME;
 const PORT_LABEL: &str = "traefik.http.services.NAME.loadbalancer.server.port";
 const SERVICE_LABEL: &str = "traefik.http.routers.NAME.service";
 /// The name of the provider in Traefik, and of those that the labels were written for.

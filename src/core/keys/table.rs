@@ -1,0 +1,120 @@
+//! The declarations.
+
+use super::{KeyDeclaration, KeyPlace, UserKey, parse_boolean};
+
+/// Declares a constant for each key, and [`KEYS`].
+macro_rules! keys {
+    (
+        of_users { $($key:ident = $name:literal in $($place:ident),+: $accepts:expr, $values:literal, $effect:literal;)* }
+        of_weft { $($(#[$doc:meta])* $own:ident = $own_name:literal in $own_place:ident;)* }
+    ) => {
+        $(pub const $key: &str = $name;)*
+        $($(#[$doc])* pub const $own: &str = $own_name;)*
+
+        /// All keys. A name that ends with a dot is a prefix.
+        pub const KEYS: &[KeyDeclaration] = &[
+            $(KeyDeclaration {
+                name: $key,
+                places: &[$(KeyPlace::$place),+],
+                of_user: Some(UserKey { accepts: $accepts, values: $values, effect: $effect }),
+            },)*
+            $(KeyDeclaration { name: $own, places: &[KeyPlace::$own_place], of_user: None },)*
+        ];
+    };
+}
+
+keys! {
+    of_users {
+        SERVICE = "weft.service" in ContainerLabel: by_feature, "a name",
+            "the [service](services.md) of which the container is a backend";
+        PUBLISH = "weft.publish" in ContainerLabel: by_feature, "`8080:80,53/udp`",
+            "the [published ports](services.md#published-ports) of that service";
+        PORTS = "weft.ports" in ContainerLabel: by_feature, "`80:8080`",
+            "the ports of its address";
+        ON = "weft.on" in ContainerLabel: by_feature, "addresses of hosts",
+            "where its published ports are open";
+        STICKY = "weft.sticky" in ContainerLabel: by_feature, "true or false",
+            "a client keeps its backend";
+        PREFER = "weft.prefer" in ContainerLabel: by_feature, "node or zone",
+            "[nearby backends](services.md#nearby-backends) come first";
+        NETWORK = "weft.network" in ContainerLabel, RuntimeOption: by_feature, "the name of a network",
+            "as a label, the only network in which the labels of services apply; as an option, the Weft network [under another name](docker.md#under-another-name-or-internal)";
+        PROBE = "weft.probe" in ContainerLabel: is_boolean, "true or false",
+            "false excludes the container from the probes of the [diagnosis](diagnosis.md)";
+        REPLICAS = "weft.replicas" in ContainerLabel: is_boolean, "true or false",
+            "a container with a volume is [meant to run on several hosts](docker.md#one-project-on-several-hosts)";
+        ALLOW = "weft.allow" in ContainerLabel, NetworkOption: by_feature, "`web:5432,host`",
+            "the permitted clients in a [policy](policy.md)";
+        POLICY = "weft.policy" in NetworkOption: by_feature, "open, audit or enforce",
+            "the mode of the policy";
+        INTERNAL = "weft.internal" in NetworkOption: by_feature, "true or false",
+            "an [internal network](networks.md#internal-networks)";
+        HOSTS = "weft.hosts" in NetworkOption: by_feature, "all, or a label of nodes",
+            "the [hosts](hosts.md) that join the network";
+        LABELS = "weft.labels" in NetworkOption: by_feature, "`traefik.,prometheus.`",
+            "the prefixes of [further labels](hosts.md#prometheus-and-traefik) that all nodes receive";
+    }
+    of_weft {
+        /// What a runtime has left out, as JSON.
+        IGNORED = "weft.ignored" in RuntimeLabel;
+        /// The runtime reports the labels later.
+        PENDING = "weft.pending" in RuntimeLabel;
+        /// The lowest exposed TCP port.
+        EXPOSED_PORT = "weft.exposed-port" in RuntimeLabel;
+        /// `PROJECT/SERVICE` of a container with a volume.
+        STATEFUL = "weft.compose.stateful" in RuntimeLabel;
+        /// Replaces labels that exceed the limit.
+        TOO_LARGE = "weft.too-large" in ReplicatedLabel;
+        /// The default name of a router and its service.
+        TRAEFIK_NAME = "weft.traefik-name" in ReplicatedLabel;
+        /// The Compose project of a backend.
+        PROJECT = "weft.compose.project" in ReplicatedLabel;
+        /// The service has its name from the Compose file.
+        DEFAULT_NAME = "weft.compose.default-name" in ReplicatedLabel;
+        /// When the node has received the labels.
+        SINCE = "weft.compose.since" in ReplicatedLabel;
+        /// The other project to which the service belongs.
+        OWNER = "weft.compose.owner" in ReplicatedLabel;
+        /// Precedes the key of a label that has no effect in this network.
+        UNUSED = "weft.unused." in ReplicatedLabel;
+        /// The number of changes of the policy.
+        POLICY_REVISION = "weft.policy.revision" in NetworkOption;
+        /// The definition in Docker or Compose, as JSON.
+        DEFINITION = "weft.docker" in NetworkOption;
+        /// The node that runs a benchmark in the network.
+        COORDINATOR = "weft.bench" in NetworkOption;
+        /// Whether the driver's allocator has answered.
+        ALLOCATION_STAGE = "weft.allocation" in NetworkOption;
+        /// Why it has failed.
+        ALLOCATION_REASON = "weft.allocation.reason" in NetworkOption;
+        /// Precedes the options below.
+        IPAM = "weft.ipam." in NetworkOption;
+        /// The IPAM plugin.
+        IPAM_DRIVER = "weft.ipam.driver" in NetworkOption;
+        /// Its address space.
+        IPAM_SPACE = "weft.ipam.space" in NetworkOption;
+        /// Its id of each pool.
+        IPAM_POOL = "weft.ipam.pool." in NetworkOption;
+        /// The range of each pool.
+        IPAM_RANGE = "weft.ipam.range." in NetworkOption;
+        /// The reserved addresses of each pool.
+        IPAM_RESERVED = "weft.ipam.reserved." in NetworkOption;
+        /// Precedes each of its options.
+        IPAM_OPTION = "weft.ipam.option." in NetworkOption;
+        /// A Docker network that only keeps bridges out of a subnet.
+        RESERVED = "weft.reserved" in RuntimeOption;
+        /// The MAC address of a reconnected endpoint.
+        MAC = "weft.mac" in RuntimeOption;
+        /// Marks the images of local clusters, and so their containers.
+        COMPOSE_IMAGE = "weft.compose-image" in RuntimeLabel;
+    }
+}
+
+fn is_boolean(value: &str) -> bool {
+    parse_boolean(value).is_some()
+}
+
+/// For a value that its feature parses together with others. The feature refuses or reports an invalid one.
+fn by_feature(_value: &str) -> bool {
+    true
+}
