@@ -9,22 +9,10 @@ use std::{
 };
 
 /// The modules of `core`, in order. A module uses only modules before it, so there are no cycles.
-const CORE_MODULES: [&str; 14] = [
-    "model",
-    "wire",
-    "membership",
-    "netdb",
-    "watch",
-    "ipam",
-    "prevote",
-    "overlay",
-    "tables",
-    "services",
-    "policy",
-    "diagnosis",
-    "allocator",
-    "node",
-];
+const CORE_MODULES: &str = "keys model wire membership netdb watch ipam prevote overlay paths tables stale services policy diagnosis allocator node";
+/// The same for the controller. Only the modules after `Controller` use that type.
+const CONTROLLER_MODULES: &str = "error view context cluster feature members trust ipam addresses networks endpoints tables attachments \
+    restores services policy drivers bench status diagnosis decode Controller operations leave stream_handlers run tests";
 
 /// Entries of the top level, apart from dotfiles and the files that `.gitignore` names.
 const TOP_LEVEL: [&str; 12] = [
@@ -44,17 +32,26 @@ const TOP_LEVEL: [&str; 12] = [
 
 #[test]
 fn modules_of_core_use_only_modules_before_them() {
-    let mut faults = Vec::new();
-    for (at, module) in CORE_MODULES.iter().enumerate() {
-        for path in rust_files(&format!("src/core/{module}")) {
-            let text = fs::read_to_string(&path).unwrap();
-            let later = CORE_MODULES[at + 1..]
-                .iter()
-                .filter(|later| uses(&text, later));
-            faults.extend(later.map(|later| format!("{}: uses {later}", path.display())));
-        }
-    }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    check_order("src/core", CORE_MODULES);
+}
+
+#[test]
+fn modules_of_the_controller_use_only_modules_before_them() {
+    check_order("src/controller", CONTROLLER_MODULES);
+}
+
+#[test]
+fn labels_and_options_are_declared_in_one_table() {
+    let mut files = rust_files("src");
+    files.retain(|path| {
+        !path.starts_with(root().join("src/core/keys")) && !path.ends_with("store/file.rs")
+    });
+    files.retain(|path| fs::read_to_string(path).unwrap().contains("&str = \"weft."));
+    assert_eq!(
+        files,
+        Vec::<PathBuf>::new(),
+        "declare the key in src/core/keys"
+    );
 }
 
 #[test]
@@ -116,24 +113,77 @@ fn source_files_that_the_documentation_names_exist() {
     assert!(count > 0, "the architecture page names files");
 }
 
-/// Returns whether the code names a module of its package: `crate::name`, or `name` directly in `use crate::{…}`.
-fn uses(text: &str, module: &str) -> bool {
-    let mut is_in_group = false;
-    text.lines().any(|line| {
+fn check_order(package: &str, order: &str) {
+    let position = |name: &str| order.split_whitespace().position(|module| module == name);
+    let folder = root().join(package);
+    // An item that `lib.rs` imports belongs to its module.
+    let of_library = paths(&fs::read_to_string(folder.join("lib.rs")).unwrap());
+    let module_of = |name: &String| {
+        let mut imports = of_library.iter().filter(|path| path.last() == Some(name));
+        position(name).or_else(|| {
+            imports.find_map(|path| position(path.iter().find(|part| *part != "self")?))
+        })
+    };
+    let mut faults = Vec::new();
+    for file in rust_files(package) {
+        let relative = file.strip_prefix(&folder).unwrap().with_extension("");
+        let own: Vec<_> = relative
+            .iter()
+            .filter(|part| *part != "mod" && *part != "lib")
+            .collect();
+        let Some(module) = own.first() else {
+            continue;
+        };
+        let at = position(module.to_str().unwrap());
+        assert!(at.is_some(), "{} has no place in the order", file.display());
         // A re-export only keeps a former path.
-        if line.trim_start().starts_with("//") || line.starts_with("pub use crate::") {
-            return false;
+        let text = fs::read_to_string(&file)
+            .unwrap()
+            .replace("pub use crate::", "");
+        for path in paths(&text) {
+            let levels = path.iter().take_while(|part| *part == "super").count();
+            let top = if path[0] == "crate" {
+                path.get(1)
+            } else {
+                path.get(levels).filter(|_| levels >= own.len())
+            };
+            if top.and_then(module_of) > at {
+                faults.push(format!("{}: uses {}", file.display(), path.join("::")));
+            }
         }
-        if line == "use crate::{" {
-            is_in_group = true;
-        } else if line == "};" {
-            is_in_group = false;
+    }
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+/// Returns the paths in formatted code, also those in groups such as `a::{b, c::d}`.
+fn paths(text: &str) -> Vec<Vec<String>> {
+    let lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"));
+    let mut groups: Vec<String> = Vec::new();
+    let mut word = String::new();
+    let mut found = Vec::new();
+    for character in lines.flat_map(|line| line.chars().chain([' '])) {
+        if is_word(character) || character == ':' {
+            word.push(character);
+            continue;
         }
-        let is_named =
-            |rest: &str| rest.starts_with(module) && !rest[module.len()..].starts_with(is_word);
-        let grouped = line.strip_prefix("    ").filter(|_| is_in_group);
-        line.split("crate::").skip(1).any(is_named) || grouped.is_some_and(is_named)
-    })
+        if character == '{' && word.ends_with("::") {
+            groups.push(word.clone());
+        } else if !word.is_empty() {
+            found.push(
+                (groups.concat() + &word)
+                    .split("::")
+                    .map(str::to_owned)
+                    .collect(),
+            );
+        }
+        if character == '}' {
+            groups.pop();
+        }
+        word.clear();
+    }
+    found
 }
 
 fn is_word(character: char) -> bool {
