@@ -57,6 +57,7 @@
 //!
 //! | module of [`core`] | purpose |
 //! |---|---|
+//! | `core::keys` | the labels and options that begin with `weft.` |
 //! | [`core::model`] | identifiers and records that all modules use |
 //! | [`core::wire`] | encrypted datagrams, records, codec, keyring |
 //! | [`core::membership`] | members and failure detection (SWIM, on foca) |
@@ -105,33 +106,168 @@
 //! - **Signed head**: position and hash of an owner's log with the owner's signature. Replicas apply log entries only up to one.
 //! - **Synced**: a node has received all entries that a network had when the node attached to it.
 
-pub use weft_cli as cli;
-pub use weft_containers as containers;
-pub use weft_controller as controller;
-pub use weft_core as core;
-pub use weft_daemon as daemon;
-pub use weft_daemon::config;
-pub use weft_dataplane as dataplane;
-pub use weft_dns as dns;
-pub use weft_driver as driver;
-pub use weft_lab::report;
-pub use weft_plugin as plugin;
-pub use weft_raft as raft;
-pub use weft_sim as sim;
-pub use weft_store as store;
-pub use weft_transport as transport;
+// Each module lists its items, so a new public item of a package is not exported by accident.
 
 /// The HTTP API and its client.
 pub mod api {
-    pub use weft_api::*;
+    pub use weft_api::{client, http, null_as_default};
     // The paths of release 0.2.0.
     pub use weft_containers::{cni, podman};
 }
 
+/// The command line.
+pub mod cli {
+    pub use weft_cli::{run, run_with_commit};
+}
+
+/// Docker, CNI and Podman.
+pub mod containers {
+    pub use weft_containers::{cni, docker, podman, podman_health};
+}
+
+/// Operations on networks, endpoints, addresses and services.
+pub mod controller {
+    pub use weft_controller::{
+        AddMemberError, AddedMember, AddressLeases, Applied, Authority, AuthorityRotation,
+        BEFORE_LABEL_ERROR, BENCH_CAPABILITY, BENCH_MAX, BENCH_NETWORK, Backup, BenchDetails,
+        BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries, Benchmarks,
+        BlockUsage, Certificate, Certificates, ChangeSpread, ClusterChange, ClusterChanges,
+        Context, Controller, ControllerError, CreateIpam, CreateNetwork, CreateService,
+        DEFINITION_OPTION, DaemonListeners, DatagramKeys, DataplaneReadiness, DataplaneStatus,
+        DenialReport, Dependencies, DetailedBenchRun, Disk, DockerEngine, DrainedEndpoint,
+        DriverInfo, DriverKind, DriverReports, EndpointDetailView, EndpointNames, EndpointRequest,
+        EndpointState, EndpointView, Endpoints, EngineContainers, EngineEndpoint, EngineEndpoints,
+        EngineView, EntryDetail, EntryPublisher, Faults, Freshness, HostSetup, IgnoredInput,
+        JoinHost, JoinService, JoinedHost, KeyRotationReport, Keys, LEADERLESS_BENCH_CAPABILITY,
+        LaggingMember, Lifetimes, ListedNetwork, LogPosition, MemberDirectory, MemberLabels,
+        MemberWatch, MemberWatchEvent, MemberWithHistory, MessageDirection, NamedMember,
+        NamedTransition, NetworkAttachments, NetworkTables, NetworkView, Networks, NodeRemoval,
+        OutdatedNode, OwnerNode, PLUGIN_UPDATE_CAPABILITY, PROJECT_LABEL, PeerReachability,
+        Policies, PolicyTrace, PoolInUse, RaftStreams, Reachability, RemovedMember,
+        ReservedAddress, Sandbox, SandboxRequest, Service, ServiceBackend, ServiceError, Services,
+        Setup, SkippedNode, StatusView, SubnetRequest, SubnetUsage, TableSummary, TrustServices,
+        UpdateEndpoint, UpdateNetwork, UpdatedNetwork, VoteNeeded, VoterReason, VoterReport,
+        VoterRole, VotersReport, VotersWait, ask_for_containers, check_host, decode_any,
+        engine_findings, is_removal_error, is_warning_of_network, kernel_finding, port_users,
+        reads_actions, run_program,
+    };
+}
+
+/// The decisions of a node, without IO.
+pub mod core {
+    pub use weft_core::{
+        allocator, diagnosis, ipam, keys, membership, model, netdb, node, overlay, paths, policy,
+        prevote, services, stale, tables, watch, wire,
+    };
+}
+
+/// Start and stop of the daemon.
+pub mod daemon {
+    pub use weft_daemon::{
+        Daemon, DaemonError, ExitReason, StartedNode, clock_step, config, default_source, founding,
+        last_error, lookup_seed, may_block, namespaces, node_names, recovery, remove_stale_names,
+        start,
+    };
+}
+
+/// Links, forwarding entries and filters in the kernel.
+pub mod dataplane {
+    pub use weft_dataplane::{
+        BalancerLayout, Dataplane, DataplaneError, DivertedReplies, DnsProxy, DnsRedirect,
+        DnsServers, EchoListener, HostLink, HostRoute, HostRules, InheritedProxy, Inspector,
+        Ipv6Uplink, Kernel, KernelBalancer, KernelPolicy, LinkEffect, LinkFault, Memory, Missing,
+        MountChanges, NamespaceFeature, NamespaceFeatures, OpenConnection, OpenSandbox,
+        PacketTrace, PathPorts, PathRules, Pinger, Placement, PolicyLayout, ProbePath, QueryFlow,
+        RedirectRules, ReplyRoutes, SandboxAttachment, SandboxId, Step, TransferServer,
+        TunnelGuard, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
+        connect_from, connect_tcp, connect_udp, defects, echo_packet, ends_in_weft, host_routes,
+        isolate_if_bridged, link_name, listen_for_addresses, masquerade_tunnels, nft, reconcile,
+        reconcile_with, route_replies, run_in_namespace, sandbox_exists, sandboxes_with_processes,
+        send_syn, steps, transfer,
+    };
+}
+
+/// DNS servers for endpoints and containers.
+pub mod dns {
+    pub use weft_dns::{
+        Bridge, DnsClient, DnsClients, DnsLimit, DnsService, GatewayDns, HostServer,
+        InstalledRoutes, NameChange, NameFollower, NameMethod, NameSource, NameTable, NamesStatus,
+        PODMAN_DOMAIN, ProcessConfig, QueryContext, QueryOutcome, Resolvers, Rotation, SandboxDns,
+        SandboxSettings, SandboxedPlace, SearchedNetwork, TTL, Transport, Upstream, answer,
+        has_guests, process, query, resolved, run, run_all, second_resolver, serve,
+    };
+}
+
+/// The contract of drivers, their registry, and the drivers of Weft.
+pub mod driver {
+    #[expect(deprecated, reason = "former names stay")]
+    pub use weft_driver::{
+        AddressRequest, Agreed, Allocation, Capability, DEFAULT_IPAM, DataplaneHealth,
+        DataplaneView, DataplaneWarning, Decoded, Driver, DriverError, DriverSource, EchoSender,
+        Encryption, EncryptionView, EventBatch, Found, InterfaceName, IpamCapability, IpamDriver,
+        IpamError, Joined, Kind, NOT_FOUND_FOR, NULL_IPAM, NetworkAllocator, NodePlace, Notify,
+        Null, ObjectType, ObjectTypeError, Options, Origin, Overlay, PluginHealth, PluginListed,
+        PluginOrigin, Plugins, Pool, PoolRequest, Position, Progress, ReconcileCause, Reconciled,
+        Registry, RegistryError, RegistryKind, Remote, RemoteIpam, Route, SOURCE_DEADLINE,
+        SandboxPlace, Scope, SourceError, SourceLookup, Spaces, TableEvent, TableInterest,
+        TunnelRequest, Veto, Why, bridge_options, means_already_exists, pick_pool,
+    };
+}
+
+/// The client for Docker plugins.
+pub mod plugin {
+    pub use weft_plugin::{
+        Activations, CallError, Client, Directories, DiscoveryError, EngineError, GetError, Getter,
+        GetterConfig, GetterTimings, LateResponse, Lines, LookupMode, Plugin, PluginAddress,
+        PluginCapability, PluginHealth, PluginListed, PluginOrigin, ReadError, ResponseStream,
+        SocketIdentity, TlsFiles,
+    };
+}
+
+/// Consensus on the data file.
+pub mod raft {
+    pub use weft_raft::{
+        ClusterLogUpdate, Confirmed, Leadership, LoadError, ProposeError, Raft, RaftBackup,
+        RaftConfig, RaftError, RaftHint, RaftService, RaftStatus, RaftTimings, RaftTransport,
+        RecoverError, Recovery, Role, TransportError, VoterReason, VoterReport, VoterRole,
+        VotersReport, VotersWait, decode_any, is_query,
+    };
+}
+
+/// Many nodes in virtual time.
+pub mod sim {
+    pub use weft_sim::{
+        ArrivalObserver, DelayHistogram, EntryAddress, Links, LoadReport, LoadSimulation, Machine,
+        MachineDisk, NatTopology, NoObserver, Observer, PortChoice, ProcessorCosts, Simulation,
+        SimulationCounters, SimulationSettings, SyncedCluster, Trace, TrafficCounters, arrivals,
+        delay_histogram, link, load, machine, observer, settings, trace, traffic, world,
+    };
+}
+
+/// The data file.
+pub mod store {
+    pub use weft_store::{
+        AddressIntent, EndpointIndex, FILE_NAME, FaultSide, FormerAddress, NetworkIntent,
+        NodeIdentity, StorageFault, Store, StoreError, StoredContainer, StoredEndpoint,
+        StoredSandbox, faulty_disk,
+    };
+}
+
+/// The event loop, datagrams, streams and certificates.
+pub mod transport {
+    pub use weft_transport::{
+        Backoff, BindError, ChangeReader, EchoExchange, Handle, MemberView, MembershipView,
+        NodeStatus, PutError, ReadChanges, RetryLog, RowEvent, Sockets, Stopped, SyncStates,
+        TableWatcher, TransitionView, Watcher, WatcherEvent, backoff, clock, host_address, join,
+        listen_in_tunnels, listen_tcp, start, streams, trust,
+    };
+}
+
+pub use weft_daemon::config;
+pub use weft_lab::report;
+
 // The paths of earlier releases.
-pub use weft_containers as runtimes;
-pub use weft_containers::docker;
-pub use weft_transport as runtime;
+pub use self::{containers as runtimes, containers::docker, transport as runtime};
 
 #[cfg(test)]
 mod tidy;
