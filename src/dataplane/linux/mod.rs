@@ -289,6 +289,7 @@ impl Kernel {
             ..DataplaneState::default()
         };
         if let Some(space) = self.find(network).await? {
+            space.expected.begin_list();
             let mut found = link::list(&space.netlink).await?;
             if changed_links::restore_names(&space.netlink, &found).await? {
                 self.changed_networks.add(network, true);

@@ -301,6 +301,12 @@ impl LinkFactory<'_> {
             }
             _ => refused_in(self.network, format!("set up link {text}"))(error),
         })?;
+        // Before the further requests, during which another program may change the link.
+        let tunnel = match id {
+            LinkId::Vxlan(vni) => Some(vni),
+            LinkId::Bridge(_) | LinkId::Endpoint(_) => None,
+        };
+        self.expected.add_link(found.index, state, tunnel);
         match link {
             Link::Bridge { gateways, .. } => {
                 self.set_gateway_addresses(found.index, gateways).await?;
@@ -318,11 +324,6 @@ impl LinkFactory<'_> {
                 ))?;
             }
         }
-        let tunnel = match id {
-            LinkId::Vxlan(vni) => Some(vni),
-            LinkId::Bridge(_) | LinkId::Endpoint(_) => None,
-        };
-        self.expected.add_link(found.index, state, tunnel);
         Ok(())
     }
 

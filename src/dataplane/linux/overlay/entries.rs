@@ -47,14 +47,13 @@ pub(crate) async fn execute_entry_steps(
             false => space.expected.remove(&entry),
         }
     }
-    let executed = space.netlink.execute_all(changes).await;
-    executed.map_err(|(number, error)| {
-        netlink::refused_in(network, format!("execute {:?}", steps.get(number)))(error)
-    })?;
     for entry in added {
         space.expected.add(entry);
     }
-    Ok(())
+    let executed = space.netlink.execute_all(changes).await;
+    executed.map_err(|(number, error)| {
+        netlink::refused_in(network, format!("execute {:?}", steps.get(number)))(error)
+    })
 }
 
 /// Returns the change for a step, its entry, and whether the entry exists afterwards.

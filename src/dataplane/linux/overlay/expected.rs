@@ -57,7 +57,13 @@ struct Objects {
 }
 
 impl ExpectedObjects {
-    /// Replaces all objects by those that were listed.
+    /// Called before the objects are listed. The list will show the differences up to now.
+    pub(crate) fn begin_list(&self) {
+        let mut objects = self.lock();
+        objects.has_listed_difference |= !std::mem::take(&mut objects.differing).is_empty();
+    }
+
+    /// Replaces all objects by those that were listed. Differences since [`Self::begin_list`] stay, because the list may lack them.
     pub(crate) fn replace(
         &self,
         links: BTreeMap<u32, LinkState>,
@@ -65,17 +71,18 @@ impl ExpectedObjects {
         entries: BTreeSet<Object>,
     ) {
         let mut objects = self.lock();
-        let differs = !objects.differing.is_empty() || !objects.entries.is_subset(&entries);
+        let differs = !objects.entries.is_subset(&entries);
         *objects = Objects {
             has_listed_difference: objects.has_listed_difference || differs,
             links,
             tunnels,
             entries,
-            ..Objects::default()
+            differing: std::mem::take(&mut objects.differing),
+            deleted: BTreeSet::new(),
         };
     }
 
-    /// Adds a link after its configuration.
+    /// Adds a link with its configured state.
     pub(crate) fn add_link(&self, index: u32, state: LinkState, tunnel: Option<Vni>) {
         let mut objects = self.lock();
         objects.links.insert(index, state);
@@ -103,7 +110,7 @@ impl ExpectedObjects {
         objects.differing.retain(|object| object.link() != index);
     }
 
-    /// Adds a forwarding or neighbour entry after its creation.
+    /// Adds a forwarding or neighbour entry before its creation, so that no deletion is missed.
     pub(crate) fn add(&self, entry: Object) {
         self.lock().entries.insert(entry);
     }
@@ -267,11 +274,25 @@ mod tests {
         assert!(expected.handle(&gone));
 
         assert!(expected.differs());
+        expected.begin_list();
         expected.replace(BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         assert!(expected.differs());
         expected.forget_listed_difference();
         assert!(!expected.differs());
         assert!(!expected.handle(&gone));
+    }
+
+    #[test]
+    fn change_during_a_list_still_differs_after_the_repair() {
+        let expected = ExpectedObjects::default();
+        expected.add_link(2, STATE, None);
+
+        expected.begin_list();
+        expected.handle(&link(2, LinkFlags::empty()));
+        expected.replace([(2, STATE)].into(), BTreeMap::new(), BTreeSet::new());
+        expected.forget_listed_difference();
+
+        assert!(expected.differs());
     }
 
     #[test]
