@@ -309,6 +309,29 @@ async fn failed_removal_of_rules_is_reported_and_retried() -> anyhow::Result<()>
     cluster.end().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn link_that_a_crash_has_left_unfinished_fails_no_comparison() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    let first = join(&cluster, 0, "app", "first").await?;
+    cluster[0].kill().await?;
+    let create = ["ip", "link", "add", "weft0123456789a", "type", "veth"];
+    inside(&cluster[0].namespaces().join("1"), &create)?;
+
+    cluster[0].start()?;
+    cluster[0].until_ready().await?;
+    cluster.until_leader().await?;
+
+    join(&cluster, 0, "app", "second")
+        .await?
+        .until_reaches(&first)
+        .await?;
+    let logged = cluster[0].logged();
+    ensure!(!logged.contains("cannot set up link"), "{logged}");
+    cluster.end().await
+}
+
 async fn until_answered_by(flows: &[UdpSocket], server: &str) -> anyhow::Result<()> {
     for flow in flows {
         until(&format!("{server} answers {flow:?}"), async || {
