@@ -1,6 +1,6 @@
-//! Requests to the leader through another member, for a node that reaches all members except the leader.
+//! Requests through another member, for a node that does not reach their recipient, such as the leader.
 //!
-//! The leader sees the other member as the sender. So only requests that mean the same from every member are forwarded. They are also
+//! The recipient sees the other member as the sender. So only requests that mean the same from every member are forwarded. They are also
 //! safe to repeat, because the direct request may arrive too.
 
 use std::{net::SocketAddr, pin::pin, time::Duration};
@@ -92,6 +92,19 @@ impl Forwarder {
         }
     }
 
+    /// Sends a request only through another member. Returns `None` without an answer.
+    pub(crate) async fn call_indirectly(
+        &self,
+        to: NodeId,
+        request: &MemberRequest,
+        deadline: Duration,
+    ) -> Option<Bytes> {
+        let request = codec::encode(request);
+        self.through_member(to, Service::Keys, &request, deadline)
+            .await
+            .ok()
+    }
+
     async fn through_member(
         &self,
         to: NodeId,
@@ -161,13 +174,13 @@ enum ForwardFailure {
 }
 
 fn may_forward(service: Service, request: &[u8]) -> bool {
-    use MemberRequest::{Authorities, Compare, Ring, RotateCa};
+    use MemberRequest::{Authorities, Compare, Diagnose, Ring, RotateCa};
     match service {
         Service::Propose => true,
         Service::Raft => raft::is_query(request),
         Service::Keys => matches!(
             codec::decode(request),
-            Ok(Ring | Authorities | RotateCa { .. } | Compare(..))
+            Ok(Ring | Authorities | RotateCa { .. } | Compare(..) | Diagnose(_))
         ),
         Service::Sync | Service::Join | Service::Datagrams | Service::Reachability => false,
     }

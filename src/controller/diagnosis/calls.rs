@@ -23,7 +23,9 @@ use weft_transport::{
 use super::{DiagnosisInputs, observation::Observation};
 use crate::{
     Context, ControllerError, MemberDirectory, NamedMember,
-    cluster::{self, AskError, ClusterClient, RequestLoad, requests::MemberRequest},
+    cluster::{
+        self, AskError, ClusterClient, RequestLoad, forward::Forwarder, requests::MemberRequest,
+    },
     context::VERSION,
 };
 
@@ -129,6 +131,7 @@ pub(crate) struct DiagnosisClient {
     context: Context,
     handle: Handle,
     cluster: ClusterClient,
+    forwarder: Forwarder,
     members: MemberDirectory,
     own: Weak<dyn DiagnosisAnswers>,
 }
@@ -138,6 +141,7 @@ impl DiagnosisClient {
         Arc::new(Self {
             context: inputs.context.clone(),
             handle: inputs.parts.handle.clone(),
+            forwarder: Forwarder::new(&inputs.parts.handle, &inputs.parts.dialer),
             cluster: ClusterClient::new(inputs.parts, inputs.context),
             members: inputs.members.clone(),
             own,
@@ -191,6 +195,18 @@ impl DiagnosisClient {
             serde_json::from_slice(&answer)
                 .map_err(|error| AskError::Failed(format!("its answer is invalid: {error}")))
         })
+    }
+
+    /// Asks a node through a third one. Returns `None` without an answer.
+    pub(super) async fn ask_indirectly<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        query: &DiagnosisQuery,
+        limit: Duration,
+    ) -> Option<T> {
+        let request = MemberRequest::Diagnose(serde_json::to_vec(query).ok()?);
+        let answer = Box::pin(self.forwarder.call_indirectly(node, &request, limit)).await?;
+        serde_json::from_slice(&answer).ok()
     }
 
     async fn call_member(

@@ -73,7 +73,7 @@ impl ClusterSurvey {
             .filter(|member| !overview.absent.contains_key(&member.node));
         let observed = late
             .take(CONTACTED_MAX)
-            .map(|member| self.peers.explain_streams(&members, member.node));
+            .map(|member| self.peers.explain_streams(&members, member.node, true));
         overview
             .failures
             .extend(join_all(observed).await.into_iter().flatten());

@@ -173,7 +173,7 @@ impl NodeDoctor {
         let down = members.iter().filter(|(_, member)| !member.is_alive());
         let observed = down
             .take(OBSERVED_MAX)
-            .map(|(node, _)| self.peers.explain_streams(members, *node));
+            .map(|(node, _)| self.peers.explain_streams(members, *node, false));
         let (absent, failures) =
             tokio::join!(self.peers.contact_absent(members), join_all(observed));
         let present = members.values().filter(|member| member.is_alive());
@@ -336,7 +336,7 @@ impl NodeDoctor {
                     .unreachable
                     .iter()
                     .take(limit)
-                    .map(|node| self.peers.explain_streams(members, *node))
+                    .map(|node| self.peers.explain_streams(members, *node, false))
             ),
             Box::pin(self.connections.explain_connections(members, &attempts)),
             Box::pin(self.ports.explain_ports(members, &ports)),

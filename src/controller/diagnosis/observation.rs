@@ -29,7 +29,7 @@ use super::{
     DiagnosisInputs,
     calls::{AskedMembers, DiagnosisClient, DiagnosisQuery},
     host::HostInspector,
-    host_flows::HostFlow,
+    host_flows::{HostFlow, HostSubject},
     rule_texts::{self, LegacyCounters},
     sandboxes::ProbeSandboxes,
 };
@@ -117,6 +117,19 @@ impl PacketObserver {
         let of_other = other_end.map(|(node, observation)| async move {
             let member = members.get(&node)?;
             let query = DiagnosisQuery::Observe(Box::new(observation.clone()));
+            // A direct question would need the connection that fails.
+            if matches!(
+                observation.host,
+                Some(HostFlow {
+                    subject: HostSubject::Streams,
+                    ..
+                })
+            ) {
+                return self
+                    .client
+                    .ask_indirectly(node, &query, REPORTED_WITHIN)
+                    .await;
+            }
             let answer = self
                 .client
                 .ask_within(member, &query, REPORTED_WITHIN)

@@ -119,18 +119,19 @@ impl PeerChecks {
     }
 
     /// Observes the connections to a member that has not answered. Returns `None` if it accepts one now, and for a member that is
-    /// down unless this host has the cause.
+    /// down unless this host has the cause. With `asks_peer`, the member observes its end too, which may take seconds longer.
     pub(super) async fn explain_streams(
         &self,
         members: &AskedMembers,
         peer: NodeId,
+        asks_peer: bool,
     ) -> Option<ProbeFailure> {
         // The packets of such a pair do not use the advertised addresses. The paths report its faults.
         let plan = self.handle.path_plan().borrow().clone();
         let has_tunnel = plan.tunnels.get(&peer).is_some_and(TunnelPlan::is_needed);
         let member = members.get(&peer).filter(|_| !has_tunnel)?;
         let address = member.listed.as_ref()?.member.addr;
-        let observed = self.observe_hosts(members, peer, HostSubject::Streams, false);
+        let observed = self.observe_hosts(members, peer, HostSubject::Streams, asks_peer);
         let (cause, answer) = tokio::join!(observed, self.contact(peer, address));
         let cause = cause.filter(|_| answer != AddressAnswer::Member);
         let cause = match cause.filter(|cause| cause.is_exact() || answer == AddressAnswer::None) {

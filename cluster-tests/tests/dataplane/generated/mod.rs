@@ -66,6 +66,12 @@ fn status_agrees_with_a_prober() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs root, ip, nft and iptables"]
+fn status_names_a_rule_on_a_host_that_only_a_third_node_reaches() -> anyhow::Result<()> {
+    run_seeds(122..123, 1).map(drop)
+}
+
+#[test]
+#[ignore = "needs root, ip, nft and iptables"]
 fn before_release_status_names_most_causes_in_time() -> anyhow::Result<()> {
     let outcomes = run_seeds(100..200, 8)?;
 
