@@ -53,7 +53,7 @@ pub(crate) struct BenchJob {
     pub(crate) endpoints: Vec<EndpointId>,
 }
 
-/// Request of the coordinator to a node. The answer is a [`BenchReply`]. Each can be repeated.
+/// Request of the coordinator to a node. The answer is a [`BenchReply`](crate::bench::BenchReply). Each can be repeated.
 #[derive(Clone, Encode, Decode)]
 pub(crate) enum BenchRequest {
     /// Starts to record, once at least `attached` nodes are attached to the network.

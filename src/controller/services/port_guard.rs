@@ -18,7 +18,7 @@ use weft_core::{
 use super::port_users;
 use crate::{ControllerError, context::local_store::LocalStore};
 
-/// The ports of a [`PortQuery`] that the setting of the node allows, or why it cannot open one of them.
+/// The ports of a [`PortQuery`](crate::cluster::requests::PortQuery) that the setting of the node allows, or why it cannot open one of them.
 pub(crate) type PortAnswer = Result<BTreeSet<Port>, String>;
 
 /// Why a port stays closed on this node.
