@@ -341,6 +341,13 @@ impl NodeDoctor {
             Box::pin(self.connections.explain_connections(members, &attempts)),
             Box::pin(self.ports.explain_ports(members, &ports)),
         );
+        // After the observations, which must still see the cause of a failed probe.
+        join_all(
+            with_ports
+                .iter()
+                .map(|network| self.ports.compare_settings(network.id)),
+        )
+        .await;
         let of_hosts = [of_tunnels, of_datagrams, of_streams].into_iter();
         failures.extend(of_hosts.flatten().flatten().chain(of_connections));
         attempts

@@ -317,6 +317,16 @@ impl PortChecks {
         })
     }
 
+    /// Starts the repair of settings that only real connections to published ports depend on. A probe has its own time to live.
+    pub(super) async fn compare_settings(&self, network: NetworkId) {
+        // The report must not be late. The periodic comparison follows in any case.
+        let _ = timeout(
+            PROBE_WITHIN,
+            Box::pin(self.services.balancers.compare(network)),
+        )
+        .await;
+    }
+
     /// Returns the problem if the process of the published ports of a network does not respond.
     pub(super) async fn check_port_process(&self, network: NetworkId) -> Option<Finding> {
         let answered = self.services.are_ports_served(network);

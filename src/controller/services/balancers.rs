@@ -156,7 +156,7 @@ impl Balancers {
     }
 
     /// Compares the kernel with the services of a network, and starts a repair if it differs.
-    pub(super) async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
+    pub(crate) async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
         let balancer = self.networks.borrow().get(&network)?.clone();
         let compared = balancer.reconciler.compare().await?;
         // The repair ends a warning that no longer holds.

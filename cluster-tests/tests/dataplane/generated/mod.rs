@@ -72,6 +72,12 @@ fn status_names_a_rule_on_a_host_that_only_a_third_node_reaches() -> anyhow::Res
 
 #[test]
 #[ignore = "needs root, ip, nft and iptables"]
+fn status_repairs_a_time_to_live_that_its_probes_do_not_use() -> anyhow::Result<()> {
+    run_seeds(180..181, 1).map(drop)
+}
+
+#[test]
+#[ignore = "needs root, ip, nft and iptables"]
 fn before_release_status_names_most_causes_in_time() -> anyhow::Result<()> {
     let outcomes = run_seeds(100..200, 8)?;
 
