@@ -66,6 +66,7 @@ impl Controller {
             self.members.clone().announce_leadership().boxed(),
             self.members.clone().report_members().boxed(),
             self.members.clone().publish_paths().boxed(),
+            self.members.clone().store_direct_pairs().boxed(),
             self.publisher.clone().retry_removals().boxed(),
             self.trust.keys.clone().follow_keys().boxed(),
             self.trust.authorities.clone().lead_ca_rotation().boxed(),

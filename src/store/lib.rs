@@ -49,6 +49,7 @@ use self::{
 };
 use crate::core::{
     model::{Boot, ClusterId, Generation, Labels, Name, NodeId},
+    paths::DirectPairs,
     wire::codec,
 };
 
@@ -70,6 +71,7 @@ const CONFIRMED_BOOT: &str = "confirmed_boot";
 const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
 const ACROSS_NAT: &str = "across_nat";
+const DIRECT_PAIRS: &str = "direct_pairs";
 const FORMER_NAMES: &str = "former_names";
 const LEFT: &str = "left";
 const CREATED: &str = "created";
@@ -200,6 +202,18 @@ impl Store {
         self.set_meta(ACROSS_NAT, &codec::encode(&members.to_vec()))
     }
 
+    /// Returns the pairs that were found direct.
+    #[doc(hidden)]
+    pub fn direct_pairs(&self) -> Result<DirectPairs, StoreError> {
+        Ok(self.meta(DIRECT_PAIRS)?.unwrap_or_default())
+    }
+
+    /// Stores these pairs, and replaces the previous ones. Earlier releases ignore them.
+    #[doc(hidden)]
+    pub fn set_direct_pairs(&self, pairs: &DirectPairs) -> Result<(), StoreError> {
+        self.set_meta(DIRECT_PAIRS, &codec::encode(pairs))
+    }
+
     /// Returns the names of members that were removed.
     #[doc(hidden)]
     pub fn former_names(&self) -> Result<Vec<(NodeId, Name)>, StoreError> {
@@ -239,6 +253,7 @@ impl Store {
             meta.remove(MEMBERS)?;
             meta.remove(LABELS)?;
             meta.remove(ACROSS_NAT)?;
+            meta.remove(DIRECT_PAIRS)?;
             meta.remove(FORMER_NAMES)?;
             meta.remove(CREATED)?;
             meta.remove(policies::POLICIES)?;

@@ -37,7 +37,7 @@ use crate::core::{
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
     overlay::wireguard_node,
-    paths::{CALL_WITHIN, PathCall, PathCallResult, PathPlan},
+    paths::{CALL_WITHIN, DirectPairs, PathCall, PathCallResult, PathPlan},
     watch::EntryScope,
 };
 
@@ -78,6 +78,7 @@ pub(super) struct EventLoop {
     path_calls: JoinSet<(NodeId, SocketAddr, PathCallResult)>,
     plan: watch::Sender<Arc<PathPlan>>,
     plan_version: u64,
+    direct_pairs: watch::Sender<DirectPairs>,
     /// Number of datagrams that members have sent to this node's current address.
     received: Arc<AtomicU64>,
     revision: watch::Sender<u64>,
@@ -104,6 +105,7 @@ impl EventLoop {
         let (members, members_seen) = watch::channel(0);
         let listening = socket.local_addr().ok();
         let in_tunnels = listening.and_then(|listening| tunnel_address(config.node, listening));
+        let (direct_pairs, direct_pairs_seen) = watch::channel(DirectPairs::new());
         let (plan, plan_seen) = watch::channel(Arc::default());
         let node = Node::new(config, clock.now());
         let (revision, revision_seen) = watch::channel(node.history().revision());
@@ -129,6 +131,7 @@ impl EventLoop {
             path_calls: JoinSet::new(),
             plan,
             plan_version: 0,
+            direct_pairs,
             received: received.clone(),
             revision,
             members,
@@ -150,6 +153,7 @@ impl EventLoop {
                 synced: synced_seen,
                 stale: stale_seen,
                 plan: plan_seen,
+                direct_pairs: direct_pairs_seen,
                 scope: EntryScope::Visible,
             },
         )
@@ -344,6 +348,10 @@ impl EventLoop {
             if **self.plan.borrow() != plan {
                 self.dialer.set_routes(&plan);
                 self.plan.send_replace(Arc::new(plan));
+            }
+            let direct_pairs = self.node.paths().direct_pairs();
+            if *self.direct_pairs.borrow() != direct_pairs {
+                self.direct_pairs.send_replace(direct_pairs);
             }
         }
         while let Some(outgoing) = self.node.poll_port_transmit() {

@@ -9,7 +9,7 @@ use super::handle::{Handle, LoopCommand, Stopped};
 use crate::core::{
     model::NodeId,
     overlay::WireguardRecord,
-    paths::{PathPlan, PathSettings, PathsView},
+    paths::{DirectPairs, PathPlan, PathSettings, PathsView},
 };
 
 #[doc(hidden)]
@@ -39,9 +39,17 @@ impl Handle {
     }
 
     /// Returns the members that plain VXLAN cannot reach because of a NAT.
-    #[doc(hidden)]
-    pub async fn members_beyond_nat(&self) -> Result<BTreeSet<NodeId>, Stopped> {
-        self.ask(|node, _| node.paths().members_beyond_nat()).await
+    pub async fn members_beyond_nat(
+        &self,
+        earlier: DirectPairs,
+    ) -> Result<BTreeSet<NodeId>, Stopped> {
+        self.ask(move |node, _| node.paths().members_beyond_nat(&earlier))
+            .await
+    }
+
+    /// Returns the pairs that were found direct since the start, and their later changes.
+    pub fn direct_pairs(&self) -> watch::Receiver<DirectPairs> {
+        self.direct_pairs.clone()
     }
 
     /// Replaces the public keys that the node sends to the members with a tunnel.

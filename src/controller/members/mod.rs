@@ -66,7 +66,10 @@ impl MemberDirectory {
             capabilities: parts.capabilities.as_slice().into(),
             labels: Arc::default(),
             former: tokio::sync::watch::Sender::default(),
-            _path_faults: (context.faults()).register(paths::PathFaults(parts.handle.clone())),
+            _path_faults: (context.faults()).register(paths::PathFaults {
+                handle: parts.handle.clone(),
+                store: LocalStore::new(&parts.store),
+            }),
         }
     }
 

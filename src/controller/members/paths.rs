@@ -75,6 +75,30 @@ impl MemberDirectory {
         }
     }
 
+    /// Stores the direct pairs. After a restart during a fault, two hosts behind one NAT would otherwise look like hosts of two sites.
+    pub(crate) async fn store_direct_pairs(self) -> Result<(), Stopped> {
+        let mut pairs = self.handle.direct_pairs();
+        loop {
+            pairs.changed().await.map_err(|_closed| Stopped)?;
+            let current = pairs.borrow_and_update().clone();
+            let members = self.handle.members().await?;
+            let members = BTreeSet::from_iter(members.iter().map(|member| member.node));
+            let stored = self.store.access(move |store| {
+                let stored = store.direct_pairs()?;
+                let mut changed = stored.clone();
+                changed.retain(|node, _| members.contains(node));
+                changed.extend(current);
+                if changed == stored {
+                    return Ok(());
+                }
+                store.set_direct_pairs(&changed)
+            });
+            if let Err(error) = stored.await {
+                tracing::warn!(%error, "cannot store the members that need no tunnel");
+            }
+        }
+    }
+
     /// Returns whether the entry was written or removed.
     async fn write_paths(
         &self,
@@ -122,15 +146,30 @@ pub(crate) async fn expects_tunnels(
     Ok(absent.iter().any(|node| admitted.contains_key(node)))
 }
 
+/// Returns the members that plain VXLAN cannot reach because of a NAT.
+pub(crate) async fn members_beyond_nat(
+    handle: &Handle,
+    store: &LocalStore,
+) -> Result<BTreeSet<NodeId>, ControllerError> {
+    if handle.path_plan().borrow().tunnels.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let earlier = store.access(Store::direct_pairs).await?;
+    Ok(handle.members_beyond_nat(earlier).await?)
+}
+
 /// Finds the members without a working path.
-pub(super) struct PathFaults(pub(super) Handle);
+pub(super) struct PathFaults {
+    pub(super) handle: Handle,
+    pub(super) store: LocalStore,
+}
 
 impl FaultSource for PathFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let found = async move {
-            let mut found = faults(&self.0.paths().await?, inputs.members);
-            let beyond_nat = self.0.members_beyond_nat().await?;
-            let plan = self.0.path_plan().borrow().clone();
+            let mut found = faults(&self.handle.paths().await?, inputs.members);
+            let beyond_nat = members_beyond_nat(&self.handle, &self.store).await?;
+            let plan = self.handle.path_plan().borrow().clone();
             let needed = plan.tunnels.iter().filter(|(_, tunnel)| tunnel.is_needed());
             let others = needed
                 .map(|(node, _)| *node)
@@ -168,7 +207,7 @@ impl PathFaults {
         };
         let mut found = Vec::new();
         for network in inputs.networks.iter().filter(|network| is_plain(network)) {
-            let rows = self.0.rows(OVERLAY_PEERS.of(network.id)).await?;
+            let rows = self.handle.rows(OVERLAY_PEERS.of(network.id)).await?;
             let owners: BTreeSet<NodeId> = rows.iter().map(|row| row.owner).collect();
             let has_endpoints = |named: &&NamedMember| owners.contains(&named.member.node);
             let others: Vec<_> = cut_off.iter().copied().filter(has_endpoints).collect();

@@ -17,7 +17,7 @@ use weft_transport::{Handle, Stopped};
 use crate::{
     Context, ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
     context::{OVERLAY, local_store::LocalStore, lookups::is_plain, propose},
-    members::paths::expects_tunnels,
+    members::paths::{expects_tunnels, members_beyond_nat},
 };
 
 /// How long a node that has just started waits for the default of the cluster.
@@ -180,8 +180,8 @@ pub(crate) async fn check_plain_join(
     store: &LocalStore,
     network: NetworkId,
 ) -> Result<(), ControllerError> {
-    let plan = handle.path_plan().borrow().clone();
-    if plan.tunnels.is_empty() {
+    let beyond_nat = members_beyond_nat(handle, store).await?;
+    if beyond_nat.is_empty() {
         return Ok(());
     }
     let network = context.network_by_id(network).await?;
@@ -189,7 +189,6 @@ pub(crate) async fn check_plain_join(
         return Ok(());
     }
     let peers = handle.rows(OVERLAY_PEERS.of(network.id)).await?;
-    let beyond_nat = handle.members_beyond_nat().await?;
     let Some(beyond) = peers.iter().find(|row| beyond_nat.contains(&row.owner)) else {
         return Ok(());
     };

@@ -69,6 +69,10 @@ const VERIFY_ALL_EVERY: Duration = Duration::from_secs(2);
 /// The local ports of pairs: above those that Linux gives to other sockets.
 pub(crate) const PORTS: std::ops::RangeInclusive<u16> = 61_000..=65_535;
 
+/// For each member, the advertised addresses of this node and of the member when a check last found the pair direct.
+#[doc(hidden)]
+pub type DirectPairs = BTreeMap<NodeId, [SocketAddr; 2]>;
+
 /// What a node needs to use tunnels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PathSettings {
@@ -511,11 +515,24 @@ impl Paths {
 
     /// Returns the members with a tunnel that a NAT separates from this node. Two hosts behind one NAT need a tunnel only during a fault.
     #[doc(hidden)]
-    pub fn members_beyond_nat(&self) -> BTreeSet<NodeId> {
-        let beyond = self.pairs.iter().filter(|(_, pair)| {
-            pair.plan().is_some_and(|tunnel| tunnel.has_nat) && !pair.was_direct()
+    pub fn members_beyond_nat(&self, earlier: &DirectPairs) -> BTreeSet<NodeId> {
+        let Some(own) = self.own else {
+            return BTreeSet::new();
+        };
+        let beyond = self.pairs.iter().filter(|(node, pair)| {
+            pair.plan().is_some_and(|tunnel| tunnel.has_nat)
+                && !pair.was_direct(own.advertised, earlier.get(node).copied())
         });
         beyond.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the results of this run. They change with [`Self::version`].
+    #[doc(hidden)]
+    pub fn direct_pairs(&self) -> DirectPairs {
+        let pairs = self.pairs.iter();
+        pairs
+            .filter_map(|(node, pair)| Some((*node, pair.direct_between()?)))
+            .collect()
     }
 
     fn known_addresses(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {

@@ -147,7 +147,7 @@ async fn fail_to_join(
     Ok(())
 }
 
-async fn join_while_link_is_cut(cluster: Cluster) -> anyhow::Result<()> {
+async fn join_while_link_is_cut(mut cluster: Cluster) -> anyhow::Result<()> {
     create_network(&cluster, "-o encrypted=false").await?;
     until_healthy(&cluster).await?;
     let far = join(&cluster, 2, "app", "far").await?;
@@ -156,6 +156,9 @@ async fn join_while_link_is_cut(cluster: Cluster) -> anyhow::Result<()> {
         .host(1)?
         .ip(&["route", "add", "blackhole", &other])?;
     cluster.until_path(1, 2, "relayed").await?;
+    cluster[1].restart_with(Path::new(WEFT)).await?;
+    cluster.until_path(1, 2, "relayed").await?;
+    weft(&cluster[1], "network inspect app --wait").await?;
 
     let near = join(&cluster, 1, "app", "near").await?;
 

@@ -504,13 +504,11 @@ impl PairState {
         let Some(card) = self.card else {
             return;
         };
-        let addresses = [own, card.advertised];
-        self.nat.direct_between.take_if(|known| *known != addresses);
         if self.calls.reached(now) == Some(card.advertised) && self.calls.is_called_directly(now) {
             if self.is_used {
                 tracing::info!(node = %self.node, "advertised addresses connect this node with a member again");
             }
-            self.nat.direct_between = Some(addresses);
+            self.nat.direct_between = Some([own, card.advertised]);
             return self.set_direct();
         }
         if !self.needs_tunnel(now) {
@@ -697,9 +695,18 @@ impl PairState {
         self.has_nat() || self.nat.is_own_behind_nat
     }
 
-    pub(super) fn was_direct(&self) -> bool {
+    pub(super) fn direct_between(&self) -> Option<[SocketAddr; 2]> {
+        self.nat.direct_between
+    }
+
+    /// Returns whether the current addresses have connected the pair, in this run or as the `earlier` ones.
+    pub(super) fn was_direct(&self, own: SocketAddr, earlier: Option<[SocketAddr; 2]>) -> bool {
         let nat = &self.nat;
-        nat.direct_between.is_some() && !nat.is_member_translated && !nat.is_own_translated
+        let known = nat.direct_between.or(earlier);
+        self.card
+            .is_some_and(|card| known == Some([own, card.advertised]))
+            && !nat.is_member_translated
+            && !nat.is_own_translated
     }
 
     pub(super) fn has_tunnel(&self) -> bool {

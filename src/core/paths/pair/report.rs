@@ -16,6 +16,7 @@ const FAULT_AFTER: Duration = Duration::from_secs(5);
 pub(in crate::paths) struct PairSummary {
     plan: Option<TunnelPlan>,
     known_address: Option<SocketAddr>,
+    direct_between: Option<[SocketAddr; 2]>,
     pub(in crate::paths) port: Option<u16>,
     pub(in crate::paths) is_distant: bool,
     /// The address of the member, if it relays and this node can call it.
@@ -56,6 +57,7 @@ impl PairState {
         PairSummary {
             plan: self.plan(),
             known_address: self.known_address(),
+            direct_between: self.direct_between(),
             port: self.selector.as_ref().map(PathSelector::port),
             is_distant: self.is_used || (self.check.is_some() && self.may_have_nat()),
             relay_address: called.filter(|_| relays),
