@@ -3,9 +3,10 @@
 use std::{
     io::{ErrorKind, Read},
     net::TcpStream,
+    path::Path,
 };
 
-use cluster_tests::cluster::{Cluster, DEADLINE, Observation, Underlay, until};
+use cluster_tests::cluster::{Cluster, DEADLINE, Observation, Release, Underlay, until};
 
 use super::{
     WEFT, join,
@@ -23,8 +24,8 @@ async fn connections_end_with_the_host_of_their_backend_but_not_with_its_daemon(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root and ip"]
-async fn connections_end_with_a_policy_and_after_a_restart_of_the_daemon() -> anyhow::Result<()> {
+#[ignore = "needs root, ip and the program of release 0.4.0"]
+async fn connections_end_with_a_policy_and_after_an_upgrade() -> anyhow::Result<()> {
     lose_backend("--ipv6 -o weft.policy=enforce", true).await
 }
 
@@ -33,7 +34,7 @@ async fn connections_end_with_a_policy_and_after_a_restart_of_the_daemon() -> an
 #[ignore = "needs root and ip"]
 async fn connections_to_a_lost_backend_end_with_their_service() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
-    create_network(&cluster, "--ipv6").await?;
+    create_network(&cluster, "--ipv6 -o encrypted=true").await?;
     let _backend = Backend::start(&cluster[LOST], "lost").await?;
     let client = join(&cluster, 0, "app", "client").await?;
     let mut services = Vec::new();
@@ -63,8 +64,13 @@ async fn connections_to_a_lost_backend_end_with_their_service() -> anyhow::Resul
     cluster.end().await
 }
 
-async fn lose_backend(options: &str, restarts: bool) -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_on(WEFT, Underlay::create(4)?, 3).await?;
+async fn lose_backend(options: &str, upgrades: bool) -> anyhow::Result<()> {
+    let program = if upgrades {
+        Release("0.4.0").program()?
+    } else {
+        WEFT.to_owned()
+    };
+    let mut cluster = Cluster::start_on(&program, Underlay::create(4)?, 3).await?;
     create_network(&cluster, options).await?;
     let mut backends = Vec::new();
     for (at, name) in [(AWAY, "away"), (LOST, "lost")] {
@@ -96,8 +102,9 @@ async fn lose_backend(options: &str, restarts: bool) -> anyhow::Result<()> {
 
     cluster[AWAY].stop().await?;
     cluster.power_off(LOST).await?;
-    if restarts {
+    if upgrades {
         cluster[0].stop().await?;
+        cluster[0].run_program(Path::new(WEFT));
         cluster[0].start()?;
     }
 

@@ -128,14 +128,17 @@ impl LostBackends {
                 Arc::make_mut(targets).lost.extend(&lost);
             }
         });
-        match self.kernel.balancer(self.network).await? {
-            Some(kernel) => {
-                kernel
-                    .reset_connections(|flow| lost.contains(&flow.server))
-                    .await
-            }
-            None => Ok(()),
+        let Some(kernel) = self.kernel.balancer(self.network).await? else {
+            return Ok(());
+        };
+        kernel
+            .reset_connections(|flow| lost.contains(&flow.server))
+            .await?;
+        // The process from before an upgrade accepts no requests. The current one does not depend on this feature of the kernel.
+        if let Err(error) = kernel.abort_published(lost).await {
+            tracing::info!(network = %self.network, %error, "cannot abort sockets: connections of published ports from before an upgrade stay open");
         }
+        Ok(())
     }
 }
 

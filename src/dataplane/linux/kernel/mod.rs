@@ -7,4 +7,5 @@ pub(super) mod namespace;
 pub(super) mod neighbour;
 pub(super) mod netlink;
 pub(super) mod notifications;
+pub(super) mod sockets;
 pub(super) mod sysctls;

@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use rtnetlink::{
     packet_core::{
         NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
-        NetlinkBuffer, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
+        NetlinkBuffer, NetlinkDeserializable, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
     },
     packet_route::RouteNetlinkMessage,
     sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE},
@@ -262,6 +262,36 @@ impl NetlinkSocket {
         let mut bytes = BytesMut::with_capacity(RESPONSE_MAX);
         self.socket.recv_from(&mut bytes, 0)?;
         Ok(bytes)
+    }
+}
+
+/// Sends a request of any protocol on a socket of its own, and returns the parts of the response.
+pub(crate) fn single_request<M: NetlinkSerializable + NetlinkDeserializable>(
+    protocol: isize,
+    mut message: NetlinkMessage<M>,
+    flags: u16,
+) -> io::Result<Vec<M>> {
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    let socket = Socket::new(protocol)?;
+    socket.set_non_blocking(true)?;
+    socket.send_to(&bytes, &SocketAddr::new(0, 0), 0)?;
+    let mut parts = Vec::new();
+    loop {
+        let (response, _kernel) = socket.recv_from_full()?;
+        for message in messages::<M>(&response, |_| true) {
+            if let NetlinkPayload::InnerMessage(part) = message.payload {
+                parts.push(part);
+            } else if let NetlinkPayload::Error(error) = message.payload
+                && error.code.is_some()
+            {
+                return Err(error.to_io());
+            } else {
+                return Ok(parts);
+            }
+        }
     }
 }
 

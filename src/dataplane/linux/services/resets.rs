@@ -21,7 +21,7 @@ use crate::{
         model::{Family, PortProtocol},
         services::flows::Flow,
     },
-    linux::kernel::namespace,
+    linux::kernel::{namespace, sockets},
 };
 
 impl KernelBalancer {
@@ -41,6 +41,15 @@ impl KernelBalancer {
     #[doc(hidden)]
     pub async fn service_addresses(&self) -> io::Result<BTreeSet<IpAddr>> {
         routes::list_services(&self.netlink).await
+    }
+
+    /// Aborts the connections of all processes `weft-ports` to these backends. The processes then reset those of the clients.
+    #[doc(hidden)]
+    pub async fn abort_published(&self, backends: BTreeSet<IpAddr>) -> io::Result<()> {
+        namespace::inside(self.namespace.try_clone()?, move || {
+            sockets::abort(&backends)
+        })
+        .await
     }
 
     /// Resets some of the connections that the installed services have passed to backends.

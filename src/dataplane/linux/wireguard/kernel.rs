@@ -17,18 +17,15 @@ use netlink_packet_wireguard::{
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
 use rtnetlink::{
-    packet_core::{
-        Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-        ParseableParametrized,
-    },
-    sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC},
+    packet_core::{Emitable, NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, ParseableParametrized},
+    sys::protocols::NETLINK_GENERIC,
 };
 use weft_wireguard::control::DeviceStatus;
 
 use super::WIREGUARD_INTERFACE;
 use crate::{
     core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardSecret},
-    linux::kernel::netlink::messages,
+    linux::kernel::netlink::single_request,
 };
 
 /// Maximum number of peers in a message, because an attribute is limited to 64 KiB.
@@ -149,32 +146,11 @@ fn family_id() -> io::Result<u16> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Sends a request, and returns the parts of the response. The kernel responds during the system call.
+/// Sends a request, and returns the parts of the response.
 fn request<F>(message: GenlMessage<F>, flags: u16) -> io::Result<Vec<F>>
 where
     F: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + Debug,
 {
-    let mut message = NetlinkMessage::from(message);
-    message.header.flags = NLM_F_REQUEST | flags;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    let socket = Socket::new(NETLINK_GENERIC)?;
-    socket.set_non_blocking(true)?;
-    socket.send_to(&bytes, &SocketAddr::new(0, 0), 0)?;
-    let mut parts = Vec::new();
-    loop {
-        let (response, _kernel) = socket.recv_from_full()?;
-        for message in messages::<GenlMessage<F>>(&response, |_| true) {
-            if let NetlinkPayload::InnerMessage(part) = message.payload {
-                parts.push(part.payload);
-            } else if let NetlinkPayload::Error(error) = message.payload
-                && error.code.is_some()
-            {
-                return Err(error.to_io());
-            } else {
-                return Ok(parts);
-            }
-        }
-    }
+    let parts = single_request(NETLINK_GENERIC, NetlinkMessage::from(message), flags)?;
+    Ok(parts.into_iter().map(|part| part.payload).collect())
 }
