@@ -711,7 +711,7 @@ impl EngineEndpoints {
             joined: false,
             entries: Vec::new(),
         };
-        super::properties::mark_pending(network, &mut endpoint);
+        self.endpoints.mark_pending(network, &mut endpoint)?;
         self.endpoints.create_on_driver(network, endpoint).await
     }
 

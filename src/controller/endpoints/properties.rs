@@ -1,18 +1,20 @@
-//! Properties of the endpoints of this node that services and policies depend on: labels, health and draining.
+//! Properties of the endpoints of this node that features depend on: labels, health and draining.
+
+use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
+    keys,
     model::{ContainerLabels, EndpointId, NetworkId, NetworkRecord},
-    policy::{NetworkPolicy, PENDING_LABEL, record_of_labels},
     services::labels,
-    tables::{CONTAINER_LABELS, POLICY, READINESS, Table, TableRecord},
+    tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
 };
 use weft_store::StoredEndpoint;
 use weft_transport::clock;
 
 use super::{names::refresh_aliases, unused_keys};
-use crate::{ControllerError, EndpointView, Endpoints};
+use crate::{ControllerError, EndpointView, Endpoints, feature::NetworkFeature};
 
 /// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -59,6 +61,19 @@ impl Endpoints {
         Ok(())
     }
 
+    /// Notes that the runtime of a new endpoint reports its labels later.
+    pub(super) fn mark_pending(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &mut StoredEndpoint,
+    ) -> Result<(), ControllerError> {
+        let labels = [(keys::PENDING.to_owned(), String::new())].into();
+        for feature in self.features.all()? {
+            feature.apply_labels(network, endpoint, &labels);
+        }
+        Ok(())
+    }
+
     /// Notes that the containers of these endpoints have no labels. Those that a user has set through the API stay.
     #[doc(hidden)]
     pub async fn confirm_unlabelled(
@@ -66,12 +81,13 @@ impl Endpoints {
         network: NetworkId,
         endpoints: Vec<EndpointId>,
     ) -> Result<(), ControllerError> {
-        let is_pending = |stored: &StoredEndpoint| {
-            record(stored, POLICY).is_some_and(|policy| policy.is_pending)
+        let features = self.features.all()?;
+        let is_pending = move |stored: &StoredEndpoint| {
+            features.iter().any(|feature| feature.awaits_labels(stored))
         };
         let pending = self.store.query_endpoints(move |own| {
             let ids = endpoints.iter().copied();
-            Vec::from_iter(ids.filter(|id| own.get(*id).is_some_and(is_pending)))
+            Vec::from_iter(ids.filter(|id| own.get(*id).is_some_and(&is_pending)))
         });
         let update = UpdateEndpoint {
             labels: Some(ContainerLabels::new()),
@@ -89,13 +105,14 @@ impl Endpoints {
     ) -> Result<(), ControllerError> {
         let update = self.ignored.record(network, stored.record.id, update);
         let mut now = stored.clone();
-        update.apply(network, &mut now);
+        let features = self.features.all()?;
+        update.apply(network, &features, &mut now);
         if now == *stored {
             return Ok(());
         }
         let (this, network, id) = (self.clone(), network.clone(), stored.record.id);
         let changed = async move {
-            let change = |endpoint: &mut _| update.apply(&network, endpoint);
+            let change = |endpoint: &mut _| update.apply(&network, &features, endpoint);
             this.change_entries(network.id, id, change).await
         };
         self.context.run_to_completion(changed).await
@@ -119,7 +136,12 @@ impl Endpoints {
 }
 
 impl UpdateEndpoint {
-    fn apply(&self, network: &NetworkRecord, endpoint: &mut StoredEndpoint) {
+    fn apply(
+        &self,
+        network: &NetworkRecord,
+        features: &[Arc<dyn NetworkFeature>],
+        endpoint: &mut StoredEndpoint,
+    ) {
         let mut readiness = record(endpoint, READINESS).unwrap_or_default();
         readiness.is_unhealthy = self.healthy.map_or(readiness.is_unhealthy, |it| !it);
         readiness.is_draining = self.draining.unwrap_or(readiness.is_draining);
@@ -137,26 +159,10 @@ impl UpdateEndpoint {
                 );
                 refresh_aliases(endpoint);
             }
-            set_policy(network, endpoint, all);
+            for feature in features {
+                feature.apply_labels(network, endpoint, all);
+            }
         }
-    }
-}
-
-/// Notes that the runtime of a new endpoint reports its labels later. Until then, its connections are not refused.
-pub(super) fn mark_pending(network: &NetworkRecord, endpoint: &mut StoredEndpoint) {
-    let labels = [(PENDING_LABEL.to_owned(), String::new())].into();
-    set_policy(network, endpoint, &labels);
-}
-
-/// Publishes the entry after the aliases, so that no node ends the wait for an endpoint before it has all its names.
-fn set_policy(network: &NetworkRecord, endpoint: &mut StoredEndpoint, labels: &ContainerLabels) {
-    let new = record_of_labels(&NetworkPolicy::of(network), labels);
-    if new != record(endpoint, POLICY) {
-        endpoint.entries.retain(|entry| !POLICY.is(&entry.table));
-        let id = endpoint.record.id;
-        endpoint
-            .entries
-            .extend(new.map(|new| POLICY.entry(&id, &new)));
     }
 }
 

@@ -17,10 +17,11 @@ use futures_util::{
 };
 use tokio::sync::watch;
 use weft_core::{
-    model::{EndpointRecord, Name, NetworkId, NetworkRecord},
+    model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
     overlay::ComparedItem,
 };
 use weft_driver::Options;
+use weft_store::StoredEndpoint;
 
 use crate::{ControllerError, UpdateNetwork};
 
@@ -62,6 +63,20 @@ pub(crate) trait NetworkFeature: Send + Sync {
         _options: &'a Options,
     ) -> FeatureResult<'a> {
         done()
+    }
+
+    /// Derives its entries of an endpoint from all labels of the container. Called after the aliases have changed.
+    fn apply_labels(
+        &self,
+        _network: &NetworkRecord,
+        _endpoint: &mut StoredEndpoint,
+        _labels: &ContainerLabels,
+    ) {
+    }
+
+    /// Returns whether it needs the labels of an endpoint, even if the container has none.
+    fn awaits_labels(&self, _endpoint: &StoredEndpoint) -> bool {
+        false
     }
 
     /// Waits until an endpoint that was just published may be used. After an error, it is withdrawn.
@@ -196,7 +211,7 @@ impl NetworkFeatures {
     }
 
     /// Fails after the controller was dropped, so that no operation skips a feature.
-    fn all(&self) -> Result<Vec<Arc<dyn NetworkFeature>>, ControllerError> {
+    pub(crate) fn all(&self) -> Result<Vec<Arc<dyn NetworkFeature>>, ControllerError> {
         let all: Option<_> = self.0.borrow().iter().map(Weak::upgrade).collect();
         all.ok_or(ControllerError::Stopped)
     }

@@ -2,16 +2,18 @@
 
 use futures_util::future::BoxFuture;
 use weft_core::{
-    model::{EndpointRecord, Name, NetworkId, NetworkRecord},
+    model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
     overlay::ComparedItem,
     policy::{self, NetworkPolicy, REVISION_OPTION},
+    tables::POLICY,
 };
 use weft_driver::Options;
-use weft_store::Store;
+use weft_store::{Store, StoredEndpoint};
 
 use super::{Policies, options::check_syntax, rules};
 use crate::{
     ServiceError, UpdateNetwork,
+    endpoints::properties,
     feature::{FeatureResult, NetworkFeature},
 };
 
@@ -85,6 +87,27 @@ impl NetworkFeature for Policies {
                 None => Ok(()),
             }
         })
+    }
+
+    /// Publishes the entry after the aliases, so that no node ends the wait for an endpoint before it has all its names.
+    fn apply_labels(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &mut StoredEndpoint,
+        labels: &ContainerLabels,
+    ) {
+        let new = policy::record_of_labels(&NetworkPolicy::of(network), labels);
+        if new != properties::record(endpoint, POLICY) {
+            endpoint.entries.retain(|entry| !POLICY.is(&entry.table));
+            let id = endpoint.record.id;
+            endpoint
+                .entries
+                .extend(new.map(|new| POLICY.entry(&id, &new)));
+        }
+    }
+
+    fn awaits_labels(&self, endpoint: &StoredEndpoint) -> bool {
+        properties::record(endpoint, POLICY).is_some_and(|policy| policy.is_pending)
     }
 
     fn admit<'a>(&'a self, endpoint: &'a EndpointRecord) -> FeatureResult<'a> {
