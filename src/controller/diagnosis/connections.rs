@@ -108,7 +108,7 @@ impl ConnectionChecks {
         pairs: usize,
     ) -> Result<FirstAttempts, ControllerError> {
         let mut all = FirstAttempts::default();
-        if pairs == 0 || self.services.dataplane().is_none() {
+        if pairs == 0 || self.context.dataplane().is_none() {
             return Ok(all);
         }
         let own = self.store.access(|store| store.endpoints()).await?;

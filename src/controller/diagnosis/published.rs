@@ -232,7 +232,7 @@ impl PortChecks {
         // A daemon without privileges cannot send them.
         let results = join_all(sent).await.into_iter();
         let known =
-            results.take_while(|result| self.services.dataplane().is_some() || result.is_ok());
+            results.take_while(|result| self.context.dataplane().is_some() || result.is_ok());
         Ok(known
             .map(|result| result.unwrap_or(PortAnswer::Closed))
             .collect())

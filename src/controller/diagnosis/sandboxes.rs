@@ -26,7 +26,7 @@ use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
 
 use super::DiagnosisInputs;
 use crate::{
-    Context, ControllerError, EntryPublisher, Services, context::local_store::LocalStore,
+    Context, ControllerError, EntryPublisher, context::local_store::LocalStore,
     endpoints::properties::record,
 };
 
@@ -81,7 +81,6 @@ pub(crate) struct ProbeSandboxes {
     context: Context,
     store: LocalStore,
     publisher: EntryPublisher,
-    services: Services,
     servers: ProbeServers,
 }
 
@@ -91,7 +90,6 @@ impl ProbeSandboxes {
             context: inputs.context.clone(),
             store: LocalStore::new(&inputs.parts.store),
             publisher: inputs.publisher.clone(),
-            services: inputs.services.clone(),
             servers: ProbeServers::default(),
         })
     }
@@ -141,7 +139,7 @@ impl ProbeSandboxes {
 
     /// Returns the namespace of a network with its path; `None` if this host has no endpoint in it.
     pub(super) async fn open_network(&self, network: NetworkId) -> Option<(String, Inspector)> {
-        let dataplane = self.services.dataplane()?;
+        let dataplane = self.context.dataplane()?;
         let path = dataplane.namespace_path(network)?.display().to_string();
         let inspector = Inspector::open(Some(dataplane.namespace(network).ok()??)).await;
         Some((path, inspector.ok()?))

@@ -61,8 +61,10 @@ use crate::{
 const HANDOVER_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Interval at which an upgraded node checks whether the process serves them.
 const SERVED_CHECK_EVERY: Duration = Duration::from_millis(10);
-/// Interval of comparisons, because other programs delete routes and the settings of the resolver; and the same after a failure.
-const COMPARE_EVERY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
+/// Interval of comparisons, because other programs delete routes and the settings of the resolver.
+const COMPARE_EVERY: Duration = Duration::from_secs(30);
+/// The same after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// The memberships of this host.
 pub(crate) struct Hosts {
@@ -235,9 +237,9 @@ impl Hosts {
                 self.incomplete.report([comparison_fault(&error)]);
             }
             let interval = if self.has_problems() {
-                COMPARE_EVERY.1
+                RETRY_AFTER
             } else {
-                COMPARE_EVERY.0
+                COMPARE_EVERY
             };
             let (mut compare, node) = (std::pin::pin!(sleep(interval)), self.context.node());
             is_due = loop {
@@ -665,13 +667,14 @@ impl Hosts {
         let KernelAccess {
             handle,
             routes,
-            settings,
+            dns_ttl,
+            ..
         } = &self.kernel;
         let namespace = self.kernel.namespace(network.id)?;
         let found = namespace
             .zip(gateways(network, endpoint).next())
-            .zip(settings.get());
-        let ((namespace, gateway), (_, ttl)) = found.ok_or(std::io::ErrorKind::NotFound)?;
+            .zip(dns_ttl.get());
+        let ((namespace, gateway), ttl) = found.ok_or(std::io::ErrorKind::NotFound)?;
         let dns = match dns {
             Some(dns) => dns,
             None => dns.insert(GatewayDns::new(handle, routes.clone(), *ttl).await?),

@@ -96,8 +96,9 @@ struct KernelAccess {
     /// With stale entries.
     handle: Handle,
     routes: watch::Receiver<InstalledRoutes>,
-    /// The data plane, and the time to live of DNS answers. Not set on a node without a data plane.
-    settings: Arc<OnceLock<(Arc<dyn Dataplane>, Duration)>>,
+    context: Context,
+    /// Not set on a node without a data plane.
+    dns_ttl: Arc<OnceLock<Duration>>,
 }
 
 impl KernelAccess {
@@ -115,7 +116,7 @@ impl KernelAccess {
     }
 
     fn dataplane(&self) -> Option<&dyn Dataplane> {
-        self.settings.get().map(|(dataplane, _)| &**dataplane)
+        self.context.dataplane().map(Arc::as_ref)
     }
 
     /// Adds the sandboxes in which an earlier run may have left routes.
@@ -145,7 +146,8 @@ impl Services {
         let kernel = KernelAccess {
             handle: parts.handle.in_scope(EntryScope::WithStale),
             routes,
-            settings: Arc::default(),
+            context: context.clone(),
+            dns_ttl: Arc::default(),
         };
         let balancers = context
             .faults()
@@ -172,13 +174,8 @@ impl Services {
     /// Lets this node program the kernel. Must be called before the controller runs.
     #[doc(hidden)]
     pub fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
-        self.context.set_dataplane(dataplane.clone());
-        self.kernel.settings.get_or_init(|| (dataplane, dns_ttl));
-    }
-
-    /// Returns `None` on a node without a data plane.
-    pub(crate) fn dataplane(&self) -> Option<&dyn Dataplane> {
-        self.kernel.dataplane()
+        self.context.set_dataplane(dataplane);
+        self.kernel.dns_ttl.get_or_init(|| dns_ttl);
     }
 
     /// Returns whether this host has the rules for the published ports of a network.
