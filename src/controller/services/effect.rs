@@ -10,7 +10,7 @@ use weft_core::{
 };
 use weft_transport::MemberView;
 
-use super::{Services, hosts::HostReport, port_guard::PortAnswer};
+use super::{Services, hosts::HostReport, published::guard::PortAnswer};
 use crate::{
     ControllerError, OutdatedNode, ServiceError,
     cluster::{

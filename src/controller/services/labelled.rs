@@ -25,7 +25,7 @@ use super::{
     ServiceKey, Services,
     define::{DefineError, change_of, retry_hint},
     node_name,
-    port_guard::PortRefusal,
+    published::guard::PortRefusal,
     reservations::{EXPIRE_EVERY, Reservations},
 };
 use crate::{ControllerError, ServiceError, endpoints::properties, feature::entries::until_synced};

@@ -1,21 +1,14 @@
 //! Services: the leader stores them, and every node balances the connections of its own clients.
 
-mod balancer_rules;
 mod balancers;
 mod define;
 mod discovery;
 mod drain;
 mod effect;
 mod feature;
-mod host_endpoints;
 mod hosts;
 mod labelled;
-mod lost_backends;
-mod port_guard;
-mod port_process;
-pub mod port_users;
 mod published;
-mod reply_routes;
 mod reservations;
 mod view;
 
@@ -45,7 +38,11 @@ use weft_ports::ProcessPlace;
 use weft_raft::Raft;
 use weft_transport::Handle;
 
-use self::{balancers::Balancers, define::change_of, hosts::Hosts, reply_routes::RoutedSandboxes};
+use self::{
+    balancers::{Balancers, reply_routes::RoutedSandboxes},
+    define::change_of,
+    hosts::Hosts,
+};
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
     ServiceError,
@@ -58,6 +55,7 @@ use super::{
 };
 
 pub use self::labelled::BEFORE_LABEL_ERROR;
+pub use self::published::port_users;
 pub use self::view::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
 };

@@ -25,26 +25,26 @@ const START_EVERY: Duration = Duration::from_millis(250);
 
 /// Where the published ports of a network lead. The kernel has the rules for them.
 #[derive(Clone, PartialEq, Default)]
-pub(super) struct PortTargets {
+pub(in crate::services) struct PortTargets {
     /// The addresses of this host in the network.
-    pub(super) host: Vec<IpAddr>,
-    pub(super) backends: BTreeMap<Name, Arc<BackendChoice>>,
+    pub(in crate::services) host: Vec<IpAddr>,
+    pub(in crate::services) backends: BTreeMap<Name, Arc<BackendChoice>>,
     /// The backends whose connections must end.
-    pub(super) lost: BTreeSet<IpAddr>,
+    pub(in crate::services) lost: BTreeSet<IpAddr>,
 }
 
 /// The desired state of a process.
-pub(super) struct ProcessInput<'a> {
-    pub(super) place: &'a ProcessPlace,
-    pub(super) network: NetworkId,
-    pub(super) namespace: OpenSandbox,
-    pub(super) sockets: Vec<(&'a PortSocket, &'a SocketTarget)>,
-    pub(super) targets: &'a PortTargets,
-    pub(super) replaced: Vec<Prefix>,
+pub(in crate::services) struct ProcessInput<'a> {
+    pub(in crate::services) place: &'a ProcessPlace,
+    pub(in crate::services) network: NetworkId,
+    pub(in crate::services) namespace: OpenSandbox,
+    pub(in crate::services) sockets: Vec<(&'a PortSocket, &'a SocketTarget)>,
+    pub(in crate::services) targets: &'a PortTargets,
+    pub(in crate::services) replaced: Vec<Prefix>,
 }
 
 #[derive(Default)]
-pub(super) struct NetworkProcess {
+pub(in crate::services) struct NetworkProcess {
     /// `None` after an error.
     connected: Option<ConnectedProcess>,
     last_start: Option<Instant>,
@@ -61,7 +61,7 @@ struct ConnectedProcess {
 
 impl NetworkProcess {
     /// Returns when a process has this state. Starts one if necessary. `ended` is notified when it ends.
-    pub(super) async fn update(
+    pub(in crate::services) async fn update(
         &mut self,
         input: &ProcessInput<'_>,
         ended: &Arc<Notify>,

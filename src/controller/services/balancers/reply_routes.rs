@@ -21,7 +21,7 @@ type BackendAddress = (EndpointId, IpAddr);
 
 /// The sandboxes of one network that may have such routes.
 #[derive(Default)]
-pub(super) struct RoutedSandboxes {
+pub(in crate::services) struct RoutedSandboxes {
     sandboxes: BTreeMap<BackendAddress, RoutedSandbox>,
     /// The services with published ports at the last [`Self::apply`].
     published: BTreeSet<Name>,
@@ -46,7 +46,7 @@ struct PublishedBackend<'a> {
 
 impl RoutedSandboxes {
     /// Adds sandboxes in which an earlier run may have left routes.
-    pub(super) fn adopt(&mut self, attachments: Vec<SandboxAttachment>) {
+    pub(in crate::services) fn adopt(&mut self, attachments: Vec<SandboxAttachment>) {
         for SandboxAttachment {
             path, placement, ..
         } in attachments
@@ -61,7 +61,7 @@ impl RoutedSandboxes {
     }
 
     /// Notes the services that have changed since the last [`Balancer::take_change`].
-    pub(super) fn handle_change(&mut self, balancer: &Balancer) {
+    pub(in crate::services) fn handle_change(&mut self, balancer: &Balancer) {
         self.is_due |= balancer.changed().iter().any(|name| {
             let service = balancer.services().get(name);
             self.published.contains(name)
@@ -70,19 +70,19 @@ impl RoutedSandboxes {
     }
 
     /// Lets the next [`Self::apply`] compare all sandboxes.
-    pub(super) fn invalidate(&mut self) {
+    pub(in crate::services) fn invalidate(&mut self) {
         for sandbox in self.sandboxes.values_mut() {
             sandbox.applied = None;
         }
         self.is_due = true;
     }
 
-    pub(super) fn is_due(&self) -> bool {
+    pub(in crate::services) fn is_due(&self) -> bool {
         self.is_due
     }
 
     /// Returns the backends that could not answer clients at the last [`Self::apply`].
-    pub(super) fn warnings(&self) -> Vec<NodeFault> {
+    pub(in crate::services) fn warnings(&self) -> Vec<NodeFault> {
         let sandboxes = self.sandboxes.values();
         sandboxes
             .filter_map(|sandbox| sandbox.warning.clone())
@@ -90,7 +90,7 @@ impl RoutedSandboxes {
     }
 
     /// Gives the local backends of published ports their routes, and removes those of other sandboxes. Continues after an error.
-    pub(super) async fn apply(
+    pub(in crate::services) async fn apply(
         &mut self,
         balancer: &Balancer,
         network: &NetworkRecord,
@@ -122,7 +122,10 @@ impl RoutedSandboxes {
     }
 
     /// Returns the number of routes and rules that differ from the applied ones.
-    pub(super) async fn count_differences(&self, network: &NetworkRecord) -> io::Result<usize> {
+    pub(in crate::services) async fn count_differences(
+        &self,
+        network: &NetworkRecord,
+    ) -> io::Result<usize> {
         let mut count = 0;
         for ((_, address), routed) in &self.sandboxes {
             let Some(ports) = &routed.applied else {

@@ -20,11 +20,12 @@ use weft_core::{
 use weft_dataplane::{BalancerLayout, KernelBalancer};
 use weft_transport::WatcherEvent;
 
-use super::{KernelAccess, port_process::PortTargets, reply_routes::RoutedSandboxes};
+use super::reply_routes::RoutedSandboxes;
 use crate::{
     ServiceError,
     context::local_store::LocalStore,
     feature::{entries::EntryKnowledge, reconciler::FeatureRules},
+    services::{KernelAccess, published::process::PortTargets},
 };
 
 /// How long a new backend waits for the route to it. Without one, the first connection would take a second.
@@ -34,10 +35,10 @@ pub(super) const COMPARE_EVERY: Duration = Duration::from_secs(30);
 const COMPARE_LATER_PER_SERVICE: Duration = Duration::from_millis(100);
 
 /// The services of one network on this node.
-pub(super) struct BalancerRules {
-    pub(super) balancer: Balancer,
+pub(in crate::services) struct BalancerRules {
+    pub(in crate::services) balancer: Balancer,
     /// `None` while this host has no endpoint in the network.
-    pub(super) kernel: Option<(KernelBalancer, NetworkRecord)>,
+    pub(in crate::services) kernel: Option<(KernelBalancer, NetworkRecord)>,
     pub(super) warnings: BalancerWarnings,
     node: NodeId,
     network: NetworkId,

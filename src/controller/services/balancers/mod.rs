@@ -1,5 +1,9 @@
 //! Follows the services, and runs the [rules](super::balancer_rules) of each network that has one.
 
+mod lost_backends;
+pub(super) mod reply_routes;
+mod rules;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -25,13 +29,12 @@ use weft_core::{
 use weft_dataplane::Dataplane;
 use weft_transport::{RowEvent, Stopped};
 
-use super::{
-    KernelAccess,
-    balancer_rules::{BalancerRules, BalancerWarnings, COMPARE_EVERY},
+use self::{
     lost_backends::{LostBackends, reset_before_removal},
-    port_process::PortTargets,
     reply_routes::RoutedSandboxes,
+    rules::{BalancerRules, BalancerWarnings, COMPARE_EVERY},
 };
+use super::{KernelAccess, published::process::PortTargets};
 use crate::{
     Context,
     context::{

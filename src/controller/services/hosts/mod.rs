@@ -3,6 +3,8 @@
 //! One function compares the endpoints, rules, sockets and name servers of the host with these reasons. It runs after their changes, and
 //! periodically only while the host has one.
 
+mod endpoints;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -36,13 +38,13 @@ use weft_driver::DriverError;
 use weft_store::StoredEndpoint;
 use weft_transport::{RowEvent, Stopped};
 
+use self::endpoints::{HostEndpoints, gateways, host_namespace, is_connected};
 use super::{
     JoinHost, JoinedHost, KernelAccess, ServiceKey,
     balancers::Balancers,
     check_driver,
     define::retry_hint,
-    host_endpoints::{HostEndpoints, gateways, host_namespace, is_connected},
-    port_guard::{PortAnswer, PortGuard, PortRefusal},
+    published::guard::{PortAnswer, PortGuard, PortRefusal},
     published::{PREPARED_WITHIN, PublishedPorts},
 };
 use crate::{

@@ -22,8 +22,10 @@ use weft_core::{
 };
 use weft_transport::{Stopped, WatcherEvent};
 
-use super::{KernelAccess, port_process::PortTargets};
-use crate::feature::entries::until_synced;
+use crate::{
+    feature::entries::until_synced,
+    services::{KernelAccess, published::process::PortTargets},
+};
 
 /// Time for which a backend may be silent. Its connections survive a shorter fault.
 const SILENT_MAX: Duration = Duration::from_secs(30);

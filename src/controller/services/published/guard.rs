@@ -23,7 +23,7 @@ pub(crate) type PortAnswer = Result<BTreeSet<Port>, String>;
 
 /// Why a port stays closed on this node.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PortRefusal {
+pub(in crate::services) enum PortRefusal {
     #[error("port {0} is in use by Weft itself ({1}); choose another port")]
     Own(Port, &'static str),
     #[error("port {0} is in use by {1}; choose another port, or stop that program")]
@@ -37,7 +37,7 @@ pub(super) enum PortRefusal {
 }
 
 /// The ports that other programs have used. There is at most one entry for each port.
-pub(super) struct PortGuard {
+pub(in crate::services) struct PortGuard {
     store: LocalStore,
     used: BTreeMap<Port, String>,
     /// The same on disk; `None` until it was read.
@@ -46,18 +46,18 @@ pub(super) struct PortGuard {
 
 impl PortRefusal {
     /// Returns whether a text quotes a refusal because of a port in use. Nodes send only the text, also those of release 0.3.0.
-    pub(super) fn says_in_use(text: &str) -> bool {
+    pub(in crate::services) fn says_in_use(text: &str) -> bool {
         text.contains(" in use by ")
     }
 
     /// Returns whether the node waits for a command.
-    pub(super) fn needs_command(&self) -> bool {
+    pub(in crate::services) fn needs_command(&self) -> bool {
         matches!(self, Self::InUse(..) | Self::WasInUse(..))
     }
 }
 
 impl PortGuard {
-    pub(super) fn new(store: &LocalStore) -> Self {
+    pub(in crate::services) fn new(store: &LocalStore) -> Self {
         Self {
             store: store.clone(),
             used: BTreeMap::new(),
@@ -66,7 +66,7 @@ impl PortGuard {
     }
 
     /// Reads the ports from disk, once. Must precede the other calls.
-    pub(super) async fn load(&mut self) -> Result<(), ControllerError> {
+    pub(in crate::services) async fn load(&mut self) -> Result<(), ControllerError> {
         if self.stored.is_none() {
             self.used = self.store.access(|store| store.used_ports()).await?;
             self.stored = Some(self.used.clone());
@@ -75,7 +75,7 @@ impl PortGuard {
     }
 
     /// Writes the ports to disk if they have changed. After an error, the next call tries again.
-    pub(super) async fn save(&mut self) -> Result<(), ControllerError> {
+    pub(in crate::services) async fn save(&mut self) -> Result<(), ControllerError> {
         if self.stored.as_ref().is_some_and(|old| *old != self.used) {
             let used = self.used.clone();
             let written = self.store.access(move |store| store.set_used_ports(&used));
@@ -86,7 +86,7 @@ impl PortGuard {
     }
 
     /// Checks whether the node may try to open a port.
-    pub(super) fn check(
+    pub(in crate::services) fn check(
         &self,
         policy: &PortPolicy,
         port: Port,
@@ -103,12 +103,16 @@ impl PortGuard {
     }
 
     /// Lets the node try a port again.
-    pub(super) fn release(&mut self, port: Port) {
+    pub(in crate::services) fn release(&mut self, port: Port) {
         self.used.remove(&port);
     }
 
     /// Handles the error of an attempt to bind a port.
-    pub(super) async fn handle_failure(&mut self, port: Port, error: io::Error) -> PortRefusal {
+    pub(in crate::services) async fn handle_failure(
+        &mut self,
+        port: Port,
+        error: io::Error,
+    ) -> PortRefusal {
         if error.kind() != io::ErrorKind::AddrInUse {
             return PortRefusal::Socket(port, error);
         }

@@ -2,6 +2,10 @@
 //!
 //! **Invariant:** the daemon has every socket that a process has. So a port stays bound while its process is replaced.
 
+pub(super) mod guard;
+pub mod port_users;
+pub(super) mod process;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -22,10 +26,8 @@ use weft_dataplane::listen_for_addresses;
 use weft_ports::{PortSocket, ProcessPlace, SocketKey, SocketTarget};
 use weft_transport::Stopped;
 
-use super::{
-    KernelAccess,
-    port_process::{NetworkProcess, PortTargets, ProcessInput},
-};
+use self::process::{NetworkProcess, PortTargets, ProcessInput};
+use super::KernelAccess;
 use crate::context::faults::FaultReporter;
 
 /// Interval at which a process must show that it runs, and the same after a failure.
