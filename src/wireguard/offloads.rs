@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use weft_core::overlay::kernel_version;
+
 /// The offloads that are safe to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Offloads {
@@ -16,11 +18,9 @@ impl Offloads {
         Self::of_release(&fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default())
     }
 
-    /// Takes the output of `uname -r`. A missing number counts as zero.
+    /// Takes the output of `uname -r`.
     fn of_release(release: &str) -> Self {
-        let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-        let version: [u32; 3] =
-            std::array::from_fn(|_| numbers.next().and_then(|n| n.parse().ok()).unwrap_or(0));
+        let version = kernel_version(release);
         Self {
             coalesces_on_receive: version >= [6, 8, 5],
             segments_on_send: !([7, 0, 0]..=[7, 1, 4]).contains(&version),

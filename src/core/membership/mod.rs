@@ -70,6 +70,7 @@ pub use identity::{Identity, MemberStatus, MemberUpdate, SwimMember};
 pub use output::{MembershipError, MembershipEvent, MembershipStats, OutgoingRecord, PacketError};
 pub use probe_stats::{MemberHealth, PROBES_MAX};
 pub use state_machine::Membership;
+pub(crate) use table::LARGE_ABOVE;
 pub(crate) use tunables::read_time;
 pub use tunables::{TUNABLES, Tunable, TunableError, TunableOverride, TunableValue};
 

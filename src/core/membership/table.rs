@@ -26,8 +26,8 @@ const NEAR: usize = 4;
 /// Limit of adjacent suspects on the ring that a node passes. It reaches further members when these are down.
 const SUSPECTS_PASSED_MAX: usize = 8;
 
-/// A cluster with more live members than this is large.
-const LARGE_ABOVE: usize = 32;
+/// A cluster with more live nodes than this is large. Redundant messages cost more there, and digests cross pushes more often.
+pub(crate) const LARGE_ABOVE: usize = 32;
 
 /// A member that repeatedly returns to its previous address, each time within this time, is reported as two nodes with one id.
 /// A single return can be the correction of a setting.

@@ -12,6 +12,7 @@ mod changes;
 mod compare;
 mod dataplane_state;
 mod encryption;
+mod kernel_version;
 mod mtu;
 mod probe_message;
 mod tunnel_measurement;
@@ -21,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
+pub use self::kernel_version::kernel_version;
 pub use changes::StateChange;
 pub use compare::{ComparedItem, StateItemKind, compare};
 pub use dataplane_state::{DataplaneState, Link, LinkId, VtepAllowlist};

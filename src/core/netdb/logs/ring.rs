@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use crate::model::{self, NetworkId, NodeId, place};
-
-/// A ring with more nodes than this is large. Redundant messages cost more there, and digests cross pushes more often.
-const LARGE_ABOVE: usize = 32;
+use crate::{
+    membership::LARGE_ABOVE,
+    model::{self, NetworkId, NodeId, place},
+};
 
 /// The nodes of one network in ring order.
 #[derive(Clone, Debug)]

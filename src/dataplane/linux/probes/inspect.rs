@@ -1,4 +1,4 @@
-//! Reads the state of a host or a sandbox for a diagnosis. It changes none.
+//! Reads the state of a host or a sandbox for a diagnosis. Only a [trace](crate::PacketTrace) adds rules, which end with it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

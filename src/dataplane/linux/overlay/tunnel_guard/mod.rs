@@ -21,7 +21,10 @@ use tokio::{
 
 use crate::{
     DataplaneError,
-    core::model::{NetworkId, Vni},
+    core::{
+        model::{NetworkId, Vni},
+        overlay::kernel_version,
+    },
     linux::{
         kernel::{namespace, netlink::refused},
         nft::{Table, TableFamily},
@@ -30,7 +33,7 @@ use crate::{
 
 const TABLE: &str = "weft-guard";
 /// Earlier kernels do not show the last hook where a packet came from.
-const KERNEL_MIN: [u32; 2] = [5, 5];
+const KERNEL_MIN: [u32; 3] = [5, 5, 0];
 
 /// The network and the UDP port of each tunnel of this host.
 pub(crate) type Tunnels = BTreeMap<Vni, (NetworkId, u16)>;
@@ -190,9 +193,7 @@ impl TunnelGuard {
 
     async fn listen_if_supported(&self, settings: &GuardSettings) -> io::Result<JoinSet<()>> {
         let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
-        let numbers = release.split(|c: char| !c.is_ascii_digit());
-        let version: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
-        if version[..] < KERNEL_MIN[..] {
+        if kernel_version(&release) < KERNEL_MIN {
             return Err(io::Error::other(format!("this is {}", release.trim())));
         }
         let mut transaction = self.table.transaction();
