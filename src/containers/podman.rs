@@ -226,33 +226,48 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
         return Err(PluginError::BlockingRoute(kind.to_owned()));
     }
     let name = Name::new(described.network())?;
-    let network = match client.network(name.as_str()).await {
-        Ok(found) => {
-            let network = found.network;
-            let mut added = described.options.clone();
-            added.retain(|name, value| network.options.get(name) != Some(value));
-            bridge_options::check(
-                &added,
-                described.is_internal() || is_internal(&network.options),
-            )?;
-            if let Some(option) = differing_option(&network, &described.options) {
-                let network = network.name;
-                return Err(PluginError::OtherPolicy { network, option });
+    let until = Instant::now() + STARTED_WITHIN;
+    let network = loop {
+        match find_or_create(client, &name, &described).await {
+            // Another host was first, and its network has not arrived here yet.
+            Err(PluginError::Daemon(error))
+                if has_code(&error, Code::NetworkExists) && Instant::now() < until =>
+            {
+                sleep(RETRY_EVERY).await
             }
-            network
+            found => break found?,
         }
-        Err(error) if has_code(&error, Code::NoSuchNetwork) => {
-            client
-                .network_create(&network_request(name, &described))
-                .await?
-        }
-        Err(error) => return Err(error.into()),
     };
     describe(&mut described, &network)?;
     if is_encrypted(&described.options) && !is_encrypted(&network.options) {
         client.network_encrypt(described.network()).await?;
     }
     Ok(serde_json::to_value(described)?)
+}
+
+async fn find_or_create(
+    client: &Client,
+    name: &Name,
+    described: &PodmanNetwork,
+) -> Result<Network, PluginError> {
+    let network = match client.network(name.as_str()).await {
+        Err(error) if has_code(&error, Code::NoSuchNetwork) => {
+            let request = network_request(name.clone(), described);
+            return Ok(client.network_create(&request).await?);
+        }
+        found => found?.network,
+    };
+    let mut added = described.options.clone();
+    added.retain(|name, value| network.options.get(name) != Some(value));
+    bridge_options::check(
+        &added,
+        described.is_internal() || is_internal(&network.options),
+    )?;
+    if let Some(option) = differing_option(&network, &described.options) {
+        let network = network.name;
+        return Err(PluginError::OtherPolicy { network, option });
+    }
+    Ok(network)
 }
 
 /// Returns the request for a new network. Options without a prefix are those of the network driver.

@@ -33,6 +33,7 @@ mod packages;
 mod panics;
 mod plugin_faults;
 mod plugins;
+mod podman;
 mod policy;
 mod recover;
 mod refusals;

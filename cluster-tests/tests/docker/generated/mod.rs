@@ -241,7 +241,10 @@ async fn remove_project(engines: &Engines, runtime: Runtime) -> anyhow::Result<(
     let first = &engines.hosts()[0];
     until("the networks are removed", async || {
         first.weft(&["network", "prune"]).await?.done()?;
-        let left = first.client().networks().await?;
+        let mut left = Vec::new();
+        for host in engines.hosts() {
+            left.extend(host.client().networks().await?);
+        }
         Ok(Observation::when(left.is_empty(), || format!("{left:?}")))
     })
     .await
