@@ -16,7 +16,7 @@ use crate::known_members::ask;
 /// Pause before each request, and after a failed write.
 const RETRY_EVERY: Duration = Duration::from_secs(2);
 /// Seconds by which the number can pass a correct clock, after several starts in one second.
-const AHEAD_MAX: u64 = 10;
+pub(super) const AHEAD_MAX: u64 = 10;
 
 /// Returns whether the node must restart. Its next start then has a greater number, also if no member answers.
 pub(super) async fn needs_restart(

@@ -62,7 +62,7 @@ use super::{
     member::LocalMember,
     node_names,
     paths::{self, PathKeeper, first_contact},
-    recovery, stale,
+    recent_boot, recovery, stale,
     threads::{CallDispatcher, ProtocolThread, run_on},
     token_file,
 };
@@ -739,11 +739,14 @@ async fn node_config(
     progress: &StartProgress,
 ) -> Result<node::NodeConfig, DaemonError> {
     let counted = store.clone();
+    let now = clock::wall().0 / 1_000;
     // After a rollback of the disk, the other members may know a later start than the file and the clock.
+    let known_boot = known_boot.max(recent_boot::read(&config.socket, now));
     let after_known = known_boot.map_or(0, |boot| u64::from(boot.0) + 1);
-    let lowest_boot = after_known.max(clock::wall().0 / 1_000);
+    let lowest_boot = after_known.max(now);
     let started = disk_space::wait_for(progress, move || counted.start(lowest_boot));
     let (generation, boot) = started.await?;
+    recent_boot::write(&config.socket, boot);
     let netdb = gossip.apply(match config.profile {
         Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),
         Profile::Wan => netdb::NetDbConfig::wan(),

@@ -26,6 +26,7 @@ mod member;
 pub mod node_names;
 mod panics;
 mod paths;
+mod recent_boot;
 #[doc(hidden)]
 pub mod recovery;
 mod stale;

@@ -4,7 +4,6 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -14,6 +13,7 @@ use cluster_tests::cluster::{
 use weft::{
     core::overlay::is_encrypted,
     store::{FILE_NAME, Store},
+    transport::clock,
 };
 
 use crate::{WEFT, plugin_faults::until_shown, released::until_entries};
@@ -302,6 +302,28 @@ async fn boot_number_is_not_repeated_if_the_clock_was_ahead_before_the_snapshot(
 }
 
 #[tokio::test]
+async fn boot_number_is_not_repeated_after_a_rollback_within_a_second() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    cluster[0].stop().await?;
+    // As after several quick starts, so that the test does not depend on its own speed.
+    Store::open(cluster[0].data_dir().as_ref())?.start(clock::wall().0 / 1_000 + 8)?;
+    let file = cluster[0].data_dir().join(FILE_NAME);
+    let snapshot = fs::read(&file)?;
+
+    let mut following = Vec::new();
+    for _ in 0..2 {
+        fs::write(&file, &snapshot)?;
+        cluster[0].start()?;
+        cluster[0].until_ready().await?;
+        cluster[0].stop().await?;
+        following.push(Store::open(cluster[0].data_dir().as_ref())?.start(0)?);
+    }
+
+    assert!(following[0] < following[1], "{following:?}");
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn damaged_backup_is_refused() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 1).await?;
     let file = back_up(&cluster, 0).await?;
@@ -374,8 +396,6 @@ async fn roll_back(
     nodes: &[usize],
     copies: &[PathBuf],
 ) -> anyhow::Result<()> {
-    // After a rollback, only the clock in seconds gives a start a new number. That of the last start may be one second ahead.
-    tokio::time::sleep(Duration::from_secs(2)).await;
     for at in nodes {
         cluster[*at].kill().await?;
     }
