@@ -8,4 +8,5 @@ mod own_labels;
 pub mod podman;
 #[doc(hidden)]
 pub mod podman_health;
+mod unapplied_options;
 mod volumes;

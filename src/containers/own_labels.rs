@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use weft_controller::IgnoredInput;
 use weft_core::{
-    keys::is_of_weft,
+    keys::{KeyError, is_of_runtime, is_of_weft, unused_label},
     model::ContainerLabels,
     services::{discovery::EXPOSED_PORT, labels::NETWORK},
 };
@@ -89,6 +89,11 @@ impl OwnLabels {
         self.keys.as_ref()
     }
 
+    /// Returns the first of the `weft.*` keys that the user has set.
+    pub(super) fn first_of_weft(&self) -> Option<&String> {
+        self.keys.iter().flatten().find(|key| is_of_weft(key))
+    }
+
     /// Returns the value of a label that counts.
     pub(super) fn get(&self, key: &str) -> Option<&String> {
         self.labels.get(key)
@@ -110,7 +115,15 @@ impl OwnLabels {
             options: options.to_vec(),
             ..self.ignored.clone()
         };
-        ignored.add_to(self.labels.clone())
+        let labels = self.labels.iter().map(|(key, value)| {
+            // In 0.4.0, a user can set the default port.
+            if is_of_runtime(key) && key != EXPOSED_PORT {
+                unused_label(key, KeyError::Private)
+            } else {
+                (key.clone(), value.clone())
+            }
+        });
+        ignored.add_to(labels.collect())
     }
 }
 

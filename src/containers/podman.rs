@@ -38,6 +38,7 @@ use weft_driver::{DriverError, bridge_options};
 use super::{
     attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},
     podman_health::{self, FollowedContainer},
+    unapplied_options::unapplied_options,
 };
 
 /// Maximum length of the input, in bytes.
@@ -331,9 +332,10 @@ async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, P
     let wanted = wanted(&container)?;
     let attach = async || {
         let attachments = attachments(client.clone(), &container.network).await?;
+        let record = attachments.record().await?;
         let mut wanted = wanted.clone();
         // Podman shows the labels only after the start.
-        if any_active(&attachments.record().await?) {
+        if any_active(&record) {
             wanted
                 .labels
                 .insert(PENDING_LABEL.to_owned(), String::new());
@@ -342,7 +344,7 @@ async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, P
             .attach(&interface(&container), netns, &wanted)
             .await?;
         let resolvers = resolvers(&attachments).await?;
-        follow_health(&attachments, &container, &endpoint).await;
+        follow_health(&attachments, &container, record.as_ref(), &endpoint).await;
         Ok(status(&container, &endpoint, &resolvers))
     };
     let until = Instant::now() + STARTED_WITHIN;
@@ -362,6 +364,7 @@ async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, P
 async fn follow_health(
     attachments: &Attachments,
     container: &PodmanContainer,
+    record: Option<&Network>,
     endpoint: &Endpoint,
 ) {
     let (client, network) = (&attachments.client, &attachments.network);
@@ -382,13 +385,14 @@ async fn follow_health(
         let _ = set_health(false).await;
     }
     let described = &container.network;
-    let unapplied = bridge_options::unapplied(&described.options, described.is_internal());
+    let mut added = described.options.clone();
+    added.retain(|name, value| record.is_none_or(|record| record.options.get(name) != Some(value)));
     let followed = FollowedContainer {
         socket: client.socket().to_owned(),
         network: network.clone(),
         endpoint: endpoint.id,
         container: container.container_id.clone(),
-        unapplied_options: unapplied.map(str::to_owned).collect(),
+        unapplied_options: unapplied_options(&added, described.is_internal()),
     };
     if podman_health::start(&followed).is_err() {
         let _ = set_health(true).await;

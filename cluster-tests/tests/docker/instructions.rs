@@ -96,6 +96,60 @@ async fn upgrade_withdraws_labels_of_images_and_names_ignored_options() -> anyho
     engines.end()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn keys_that_reach_no_feature_are_reported() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    let run = async |host: &EngineHost, options: &str| {
+        docker(
+            host,
+            &format!("run --detach --stop-signal KILL {options} {IMAGE} sleep 900"),
+        )
+        .await
+    };
+    run(&engines.hosts()[0], "--name early --label weft.service=web").await?;
+    engines.start_weft().await?;
+    let host = &engines.hosts()[0];
+    docker(host, &format!("{CREATE} app")).await?;
+    docker(host, &format!("{CREATE} other")).await?;
+    run(host, "--name inside --network name=app,driver-opt=weft.allow=web --label weft.pending --label weft.network=other").await?;
+    docker(host, &format!("{CREATE} --ipam-opt weft.network=app --opt weft.network=app --opt weft.hosts=all second")).await?;
+    run(host, "--name renamed --network second").await?;
+    run(host, "--name late --network none --label weft.sticky=true").await?;
+
+    for part in [
+        "weft.service of container early has no effect, because the container is in no network of Weft",
+        "weft.sticky of container late has no effect",
+        "weft.allow of container inside has no effect, because it is a driver option",
+        "weft.pending of container inside has no effect, because only Weft sets it",
+        "weft.network of container inside names a network that the container is not in",
+        "has the option weft.hosts=all, which Weft does not apply",
+    ] {
+        until_status(host, part).await?;
+    }
+
+    for line in [
+        "network connect app early",
+        "stop late",
+        "network connect other inside",
+    ] {
+        docker(host, line).await?;
+    }
+    host.weft(&["network", "update", "app", "-o", "weft.hosts=all"])
+        .await?
+        .done()?;
+    until("the corrected keys have no warning", async || {
+        let status = host.weft(&["status"]).await?.stdout;
+        let parts = ["no network of Weft", "weft.network", "weft.hosts"];
+        Ok(Observation::when(
+            !parts.iter().any(|part| status.contains(part)),
+            || status,
+        ))
+    })
+    .await?;
+    engines.end()
+}
+
 /// Removes the engine's copy of `app`, as a new host lacks it, and uses the new one.
 async fn copy_returns(host: &EngineHost) -> anyhow::Result<()> {
     let listed = host.docker(&["ps", "--all", "--quiet"]).await?;

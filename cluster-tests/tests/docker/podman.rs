@@ -45,6 +45,7 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
     labels_and_health_define_a_service(&engines).await?;
     only_labels_of_the_user_count(podman).await?;
     option_that_restricts_is_refused(podman).await?;
+    keys_without_an_effect_are_reported(podman).await?;
     podman_labels_are_permissions(docker, podman).await?;
     containers_start_after_a_power_failure_before_the_daemon(&mut engines).await?;
     endpoint_is_removed_after_a_missed_teardown(&mut engines).await?;
@@ -102,6 +103,27 @@ async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result
         quiet("podman unpause api1; podman rm --force --time 0 api1").await?;
     }
     Ok(())
+}
+
+async fn keys_without_an_effect_are_reported(host: &EngineHost) -> anyhow::Result<()> {
+    let run =
+        "podman network create --driver weft --opt weft.network=app --opt weft.hosts=all second
+        podman run --detach --network second --name keys --label weft.pending box sleep 900";
+
+    host.podman(run, "").await?;
+
+    until_status(
+        host,
+        "has the option weft.hosts=all, which Weft does not apply",
+    )
+    .await?;
+    until_status(host, "weft.pending of container keys has no effect").await?;
+    host.podman(
+        "podman rm --force --time 0 keys; podman network rm second",
+        "",
+    )
+    .await
+    .map(drop)
 }
 
 async fn only_labels_of_the_user_count(host: &EngineHost) -> anyhow::Result<()> {

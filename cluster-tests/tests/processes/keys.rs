@@ -1,8 +1,8 @@
 //! Labels and options that begin with `weft.`.
 
 use anyhow::ensure;
-use cluster_tests::cluster::Cluster;
-use weft::core::keys::KEYS;
+use cluster_tests::cluster::{Cluster, Observation, until};
+use weft::core::keys::{KEYS, KeyPlace, LABELS};
 
 use super::WEFT;
 
@@ -44,6 +44,44 @@ async fn key_without_an_effect_is_reported_until_it_is_corrected() -> anyhow::Re
     }
     let status = cluster[0].run_line("status").await?.stdout;
     ensure!(!status.contains("no effect"), "{status}");
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn invalid_value_of_each_key_is_refused_or_reported() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let node = &cluster[0];
+    node.run_line("network create app").await?.done()?;
+
+    // Each text is a valid prefix of labels.
+    let keys = KEYS
+        .iter()
+        .filter(|key| key.of_user.is_some() && key.name != LABELS);
+    for (number, key) in keys.enumerate() {
+        let name = format!("key{number}x");
+        let mut lines = Vec::new();
+        if key.places.contains(&KeyPlace::ContainerLabel) {
+            node.run_line(&format!("endpoint create app {name} --join"))
+                .await?
+                .done()?;
+            lines.push(format!("endpoint label app {name} {}=?", key.name));
+        }
+        if key.places.contains(&KeyPlace::NetworkOption) {
+            lines.push(format!("network create {name} -o {}=?", key.name));
+        }
+        for line in lines {
+            let ran = node.run_line(&line).await?;
+            if ran.code != Some(0) {
+                ran.refused(2, &[key.name])?;
+                continue;
+            }
+            until(&format!("the status reports `{line}`"), async || {
+                let status = node.run_line("status").await?.stdout;
+                Ok(Observation::when(status.contains(&name), || status))
+            })
+            .await?;
+        }
+    }
     cluster.end().await
 }
 

@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use weft_api::null_as_default;
 use weft_core::{
+    keys::{self, KeyError, KeyPlace},
     model::{ContainerLabels, DnsName, Mac},
     policy::ALLOW,
 };
@@ -226,13 +227,27 @@ impl CniConfig {
         })
     }
 
-    /// Returns the label for the policy: `WEFT_ALLOW` in `CNI_ARGS`, else that in `args.cni.labels`.
+    /// Returns the label for the policy: `WEFT_ALLOW` in `CNI_ARGS`, else that in `args.cni.labels`. Reports Weft's other labels.
     fn labels(&self, arg: Option<&str>) -> ContainerLabels {
-        let mut labels = self.args.cni.labels.as_array().into_iter().flatten();
-        let is_allow = |key: &str| key.eq_ignore_ascii_case(ALLOW);
-        let label = labels.find(|label| label["key"].as_str().is_some_and(is_allow));
-        let allow = arg.or(label.and_then(|label| label["value"].as_str()));
-        ContainerLabels::from_iter(allow.map(|allow| (ALLOW.to_owned(), allow.to_owned())))
+        let mut labels = ContainerLabels::new();
+        let mut allow = arg;
+        for label in self.args.cni.labels.as_array().into_iter().flatten() {
+            let key = label["key"].as_str().unwrap_or_default();
+            let value = label["value"].as_str();
+            if key.eq_ignore_ascii_case(ALLOW) && value.is_some() {
+                allow = allow.or(value);
+            } else if keys::is_of_weft(key) {
+                let checked = value
+                    .ok_or(KeyError::Value("a string"))
+                    .and_then(|value| keys::check(KeyPlace::ContainerLabel, key, value));
+                labels.extend([keys::unused_label(
+                    key,
+                    checked.err().unwrap_or(KeyError::OtherRuntime),
+                )]);
+            }
+        }
+        labels.extend(allow.map(|allow| (ALLOW.to_owned(), allow.to_owned())));
+        labels
     }
 
     /// Returns the requested addresses: the capability `ips`, else `args.cni.ips`. `IP` in `CNI_ARGS` applies to the families that
@@ -330,6 +345,22 @@ mod tests {
         }
         assert_eq!(empty.valid().unwrap(), []);
         assert!(without.valid().is_err());
+    }
+
+    #[test]
+    fn other_labels_than_the_permission_are_reported() {
+        let labels = ["weft.allow", "weft.alow", "weft.service", "app"]
+            .map(|key| json!({"key": key, "value": "web"}));
+        let configuration = read(json!({"name": "app", "args": {"cni": {"labels": labels}}}));
+
+        let wanted = configuration.wanted("c1", "").unwrap();
+
+        let expected = [
+            (ALLOW.to_owned(), "web".to_owned()),
+            keys::unused_label("weft.alow", KeyError::Unknown(ALLOW)),
+            keys::unused_label("weft.service", KeyError::OtherRuntime),
+        ];
+        assert_eq!(wanted.labels, expected.into());
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub struct IgnoredInput {
     pub unverified: Vec<String>,
     /// Whether labels were left out because of their size.
     pub is_oversized: bool,
-    /// The names of the options of the runtime's network that Weft does not apply.
+    /// The options of the runtime's network that Weft does not apply, as `NAME` or `NAME=VALUE`.
     pub options: Vec<String>,
     /// Whether it is also on Podman's default bridge, which a policy does not cover.
     pub shares_bridge: bool,
@@ -121,7 +121,10 @@ impl IgnoredInput {
         }
         // The others have a warning for the whole cluster.
         let options = self.options.iter();
-        let options = options.filter(|option| !network.options.contains_key(*option));
+        let options = options.filter(|option| match option.split_once('=') {
+            Some((name, value)) => network.options.get(name).is_none_or(|own| own != value),
+            None => !network.options.contains_key(*option),
+        });
         warnings.extend(options.map(|option| {
             let message = format!(
                 "a network of Docker or Podman for network {} has the option {}, which Weft does not apply",

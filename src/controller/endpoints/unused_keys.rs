@@ -12,9 +12,10 @@ use weft_core::{
         quote,
     },
     keys::{self, KeyPlace},
-    model::{ContainerLabels, EndpointRecord, NetworkRecord, printable},
+    model::{ContainerLabels, NetworkId, NetworkRecord, printable},
     tables::CONTAINER_LABELS,
 };
+use weft_store::{EndpointIndex, StoredEndpoint};
 
 use super::properties::record;
 use crate::context::{
@@ -25,7 +26,7 @@ use crate::context::{
 
 /// Maximum number of such labels of a container, and of characters of each text. Further labels are reported when these are corrected.
 const LABELS_MAX: usize = 8;
-const LENGTH_MAX: usize = 64;
+const LENGTH_MAX: usize = 80;
 
 pub(super) struct UnusedKeys(pub(super) LocalStore);
 
@@ -37,17 +38,22 @@ struct CopiedDefinition {
     ipam_options: BTreeMap<String, String>,
 }
 
-/// Returns the labels to store for those that have no effect in a network. Values are left out, because they may be secrets.
+/// Returns the labels to store for those that have no effect in a network.
 pub(super) fn of_labels(network: &NetworkRecord, all: &ContainerLabels) -> ContainerLabels {
     let shorten = |text: &str| text.chars().take(LENGTH_MAX).collect::<String>();
     let unused = all.iter().filter_map(|(key, value)| {
         if key.eq_ignore_ascii_case(keys::NETWORK) && value.trim() != network.name.as_str() {
-            return Some((keys::NETWORK, shorten(value.trim())));
+            return Some((keys::OTHER_NETWORK.to_owned(), value.trim().to_owned()));
         }
-        let checked = keys::check(KeyPlace::ContainerLabel, key, value);
-        checked.is_err().then(|| (key.as_str(), String::new()))
+        if keys::is_of_runtime(key) {
+            return key
+                .starts_with(keys::UNUSED)
+                .then(|| (key.clone(), value.clone()));
+        }
+        let reason = keys::check(KeyPlace::ContainerLabel, key, value).err()?;
+        Some(keys::unused_label(key, reason))
     });
-    let stored = unused.map(|(key, value)| (format!("{}{}", keys::UNUSED, shorten(key)), value));
+    let stored = unused.map(|(key, value)| (shorten(&key), shorten(&value)));
     stored.take(LABELS_MAX).collect()
 }
 
@@ -58,18 +64,21 @@ impl FaultSource for UnusedKeys {
             for network in inputs.networks {
                 faults.extend(option_warnings(network));
                 faults.extend(definition_warnings(network));
-                let id = network.id;
-                let labelled = self.0.query_endpoints(move |own| {
-                    let labelled = own.of_network(id).filter_map(|stored| {
-                        record(stored, CONTAINER_LABELS)
-                            .map(|labels| (stored.record.clone(), labels))
-                    });
-                    Vec::from_iter(labelled)
-                });
-                for (endpoint, labels) in labelled.await? {
-                    faults.extend(label_warnings(&endpoint, &labels, inputs.networks));
-                }
             }
+            let names = inputs
+                .networks
+                .iter()
+                .map(|network| (network.name.to_string(), network.id));
+            let networks = BTreeMap::from_iter(names);
+            let of_labels = self.0.query_endpoints(move |own| {
+                let endpoints = networks
+                    .values()
+                    .flat_map(|network| own.of_network(*network));
+                Vec::from_iter(
+                    endpoints.flat_map(|endpoint| label_warnings(endpoint, own, &networks)),
+                )
+            });
+            faults.extend(of_labels.await?);
             // A container in several networks has one warning.
             faults.sort_by_cached_key(NodeFault::text);
             faults.dedup_by_key(|fault| fault.text());
@@ -80,24 +89,30 @@ impl FaultSource for UnusedKeys {
 }
 
 fn label_warnings(
-    endpoint: &EndpointRecord,
-    stored: &ContainerLabels,
-    networks: &[NetworkRecord],
+    stored: &StoredEndpoint,
+    own: &EndpointIndex,
+    networks: &BTreeMap<String, NetworkId>,
 ) -> impl Iterator<Item = NodeFault> {
-    stored.iter().filter_map(move |(key, value)| {
-        let key = key.strip_prefix(keys::UNUSED)?;
-        let effect = match keys::check(KeyPlace::ContainerLabel, key, value) {
-            Err(error) => format!("has no effect, because {error}"),
-            Ok(())
-                if key == keys::NETWORK
-                    && networks
-                        .iter()
-                        .all(|network| network.name.as_str() != value) =>
-            {
-                "names none of the networks in `weft network ls`, so its service has no effect"
-                    .to_owned()
-            }
-            Ok(()) => return None,
+    let endpoint = &stored.record;
+    let labels = record(stored, CONTAINER_LABELS).unwrap_or_default();
+    labels.into_iter().filter_map(move |(key, value)| {
+        let (key, effect) = if key == keys::OTHER_NETWORK {
+            let named = match networks.get(&value) {
+                None => "none of the networks in `weft network ls`",
+                Some(network) if own.named(*network, &endpoint.name).next().is_none() => {
+                    "a network that the container is not in"
+                }
+                Some(_) => return None,
+            };
+            (
+                keys::NETWORK,
+                format!("names {named}, so its service has no effect"),
+            )
+        } else {
+            (
+                key.strip_prefix(keys::UNUSED)?,
+                format!("has no effect, because {}", printable(&value)),
+            )
         };
         let message = format!(
             "the label {} of container {} {effect}",

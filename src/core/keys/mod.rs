@@ -55,6 +55,10 @@ pub enum KeyError {
     Private,
     #[error("its value must be {0}")]
     Value(&'static str),
+    #[error("only Docker and Podman apply it")]
+    OtherRuntime,
+    #[error("it is a driver option of the container's endpoint")]
+    EndpointOption,
 }
 
 /// Returns whether a key begins with [`PREFIX`], in any letter case.
@@ -77,14 +81,23 @@ pub fn check(place: KeyPlace, key: &str, value: &str) -> Result<(), KeyError> {
     let Some(declared) = KEYS.iter().find(is_declared) else {
         return Err(KeyError::Unknown(nearest(&lower_case)));
     };
-    let is_in_place = declared.places.contains(&place)
-        || (is_label && declared.places == [KeyPlace::RuntimeLabel]);
+    let is_in_place = declared.places.contains(&place);
     match &declared.of_user {
         None if !is_in_place => Err(KeyError::Private),
         Some(_) if !is_in_place => Err(KeyError::OtherPlace(declared.places[0])),
         Some(key) if !(key.accepts)(value) => Err(KeyError::Value(key.values)),
         Some(_) | None => Ok(()),
     }
+}
+
+/// Returns whether Weft's part of a container runtime sets a label.
+pub fn is_of_runtime(key: &str) -> bool {
+    is_of_weft(key) && check(KeyPlace::RuntimeLabel, key, "").is_ok()
+}
+
+/// Returns the label that reports a key without an effect. It lacks the value, which may be a secret.
+pub fn unused_label(key: &str, reason: KeyError) -> (String, String) {
+    (format!("{UNUSED}{key}"), reason.to_string())
 }
 
 pub fn parse_boolean(value: &str) -> Option<bool> {
@@ -124,7 +137,8 @@ mod tests {
         for (place, key, value, expected) in [
             (ContainerLabel, "Weft.On", "10.0.0.1", None),
             (ContainerLabel, "weftä.on", "", None),
-            (ContainerLabel, PENDING, "", None),
+            (ContainerLabel, PENDING, "", Some(Private)),
+            (RuntimeLabel, PENDING, "", None),
             (ContainerLabel, "weft.onn", "", Some(Unknown(ON))),
             (ContainerLabel, " weft.on", "", Some(Unknown(ON))),
             (

@@ -75,8 +75,10 @@ keys! {
         SINCE = "weft.compose.since" in ReplicatedLabel;
         /// The other project to which the service belongs.
         OWNER = "weft.compose.owner" in ReplicatedLabel;
-        /// Precedes the key of a label that has no effect in this network.
-        UNUSED = "weft.unused." in ReplicatedLabel;
+        /// Precedes the key of a label that has no effect. Its value is the reason.
+        UNUSED = "weft.unused." in RuntimeLabel;
+        /// The value of `weft.network` in the other networks of a container.
+        OTHER_NETWORK = "weft.other-network" in ReplicatedLabel;
         /// The number of changes of the policy.
         POLICY_REVISION = "weft.policy.revision" in NetworkOption;
         /// The definition in Docker or Compose, as JSON.

@@ -61,7 +61,7 @@ pub(super) struct EngineFollower {
     pub(super) other_pools: OtherPools,
     pub(super) requests: FollowerRequests,
     pub(super) start_signals: StartSignals,
-    /// The restricting options that these networks have in addition to their Weft networks.
+    /// The unapplied options that these networks have in addition to their Weft networks.
     pub(super) unapplied_options: BTreeMap<String, Vec<String>>,
     /// The pools from which the engine takes the subnets of its bridges.
     pub(super) bridge_pools: Vec<BridgePool>,
@@ -69,6 +69,8 @@ pub(super) struct EngineFollower {
     pub(super) reconnected: BTreeSet<String>,
     pub(super) dns_probe: DnsProbe,
     pub(super) containers: ContainerCache,
+    /// Whether the containers that were running before the first event were searched for labels.
+    pub(super) has_listed_labels: bool,
     pub(super) old_names: OldNames,
     pub(super) readiness: ContainerReadiness,
     pub(super) places: ContainerEndpoints,
@@ -118,6 +120,7 @@ impl EngineFollower {
             .set_next_bridges(next_bridges(&self.bridge_pools));
         self.places = ContainerEndpoints::default();
         self.named.clear();
+        self.has_listed_labels = false;
         self.readiness = ContainerReadiness::default();
         self.reconnected.clear();
         self.forget_removed_containers().await;
@@ -284,6 +287,7 @@ impl EngineFollower {
         self.addresses.clear();
         self.creations.set_copying(Vec::new());
         self.containers = ContainerCache::default();
+        self.report_warnings();
         self.swarm_checked = None;
         if self.view.version.take().is_some() {
             self.controller.engine.set_state(self.view.clone());

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::null_as_default;
 use weft_controller::UpdateEndpoint;
 use weft_core::{
+    keys::{self, KeyError},
     model::{ContainerLabels, EndpointId, Prefix},
     services::labels::mark_stateful,
 };
@@ -312,6 +313,8 @@ pub(super) struct NetworkAttachment {
     /// Each is `TARGET:ALIAS`, or only the target.
     #[serde(default, deserialize_with = "null_as_default")]
     links: Vec<String>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    driver_opts: TextOptions,
     /// Since Docker 28.
     #[serde(default)]
     pub(super) gw_priority: i64,
@@ -396,6 +399,14 @@ impl EngineContainer {
             .map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
     }
 
+    /// Returns the ids of its networks, also while it stops.
+    pub(super) fn network_ids(&self) -> impl Iterator<Item = &String> {
+        self.network_settings
+            .networks
+            .values()
+            .map(|attachment| &attachment.network)
+    }
+
     /// Returns its settings in each network. Empty unless it runs.
     pub(super) fn attachments(&self) -> impl Iterator<Item = &NetworkAttachment> {
         let attachments = self.network_settings.networks.values();
@@ -442,6 +453,10 @@ impl EngineContainer {
     /// Returns its labels; `None` if it has none. `options` names the unapplied options of the endpoint's network.
     pub(super) fn labels(&self, options: &[String]) -> Option<UpdateEndpoint> {
         let mut labels = self.own_labels.report(options);
+        let attachments = self.network_settings.networks.values();
+        let options = attachments.flat_map(|attachment| attachment.driver_opts.keys());
+        let unused = options.filter(|key| keys::is_of_weft(key) && *key != keys::MAC);
+        labels.extend(unused.map(|key| keys::unused_label(key, KeyError::EndpointOption)));
         if has_state(&self.mounts) {
             mark_stateful(&mut labels);
         }

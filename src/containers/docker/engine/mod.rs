@@ -32,6 +32,7 @@ mod names;
 mod naming;
 mod new_endpoints;
 mod other_pools;
+mod outside_labels;
 mod process;
 mod readiness;
 mod reconcile;
@@ -185,6 +186,7 @@ pub async fn run(
         reconnected: BTreeSet::new(),
         dns_probe: DnsProbe::new(dns),
         containers: ContainerCache::default(),
+        has_listed_labels: false,
         old_names: Default::default(),
         readiness: Default::default(),
         places: Default::default(),

@@ -207,6 +207,13 @@ impl ContainerCache {
         self.known.get(id)?.as_ref()
     }
 
+    /// Returns these results of all containers, with their ids.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&String, &EngineContainer)> {
+        self.known
+            .iter()
+            .filter_map(|(id, known)| Some((id, known.as_ref()?)))
+    }
+
     /// Returns the keys of the own labels of a network's containers that are not on disk yet.
     pub(super) fn unstored_keys(
         &self,

@@ -48,7 +48,11 @@ impl EngineFollower {
         if let Some(container) = event.actor.attributes.get("container") {
             let is_new_network =
                 event.action == "connect" && !self.containers.endpoints(container).is_empty();
-            if is_shared || is_new_network || self.uplinks.contains(container) {
+            if is_shared
+                || is_new_network
+                || self.uplinks.contains(container)
+                || self.has_weft_labels(container)
+            {
                 self.containers.inspect(&self.client, container);
             }
         }
@@ -57,6 +61,9 @@ impl EngineFollower {
 
     /// Names the endpoints of one container; returns whether no change failed.
     pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
+        if self.has_weft_labels(container) {
+            self.report_warnings();
+        }
         self.record_project_of(container).await?;
         let admin = self
             .containers

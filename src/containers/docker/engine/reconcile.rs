@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 use weft_controller::ListedNetwork;
 use weft_core::model::{NetworkId, NetworkRecord};
-use weft_driver::bridge_options;
 
 use super::{
     ReconcileError, endpoint_id,
@@ -13,7 +12,7 @@ use super::{
     listing::{EngineNetwork, IpamConfig},
     unused_addresses::EngineUsage,
 };
-use crate::docker::definition::added_options;
+use crate::{docker::definition::added_options, unapplied_options::unapplied_options};
 
 /// The networks of the engine and of the cluster.
 pub(super) struct NetworkLists {
@@ -31,15 +30,17 @@ impl NetworkLists {
         self.wanted.iter().map(|state| &state.network)
     }
 
-    /// Returns the names of the restricting options that only the engine's networks have, by the id of the network.
+    /// Returns the unapplied options that only the engine's networks have, by the id of the network.
     fn unapplied_options(&self) -> BTreeMap<String, Vec<String>> {
         let of_network = |network: &EngineNetwork| {
             let id = self.ours.get(&network.id)?;
-            bridge_options::unapplied(&network.options, network.internal).next()?;
+            unapplied_options(&network.options, network.internal).first()?;
             let record = self.records().find(|record| record.id == *id)?;
             let added = added_options(record, &network.options);
-            let names = bridge_options::unapplied(&added, network.internal);
-            Some((network.id.clone(), names.map(str::to_owned).collect()))
+            Some((
+                network.id.clone(),
+                unapplied_options(&added, network.internal),
+            ))
         };
         self.listed.iter().filter_map(of_network).collect()
     }
@@ -98,6 +99,7 @@ impl EngineFollower {
         let is_released = self.unused.next_release().is_none();
         self.start_signals.is_released.send_replace(is_released);
         all &= self.correct_unused_pools(&lists).await?;
+        self.inspect_outside_containers().await;
         self.check_swarm(&lists.listed, &lists.wanted).await?;
         Ok(all)
     }

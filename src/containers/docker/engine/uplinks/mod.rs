@@ -106,7 +106,8 @@ impl EngineFollower {
             .filter(|_| !self.networks.ours.is_empty());
         let warnings = of_engine
             .into_iter()
-            .chain(self.uplinks.warnings.values().cloned());
+            .chain(self.uplinks.warnings.values().cloned())
+            .chain(self.outside_warnings());
         let faults = Faults {
             warnings: warnings.collect(),
             ..Faults::default()

@@ -1,0 +1,80 @@
+//! Finds the running containers that have `weft.*` labels, and are in no network of Weft.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, de::IgnoredAny};
+use weft_api::null_as_default;
+use weft_core::{keys::is_of_weft, model::printable};
+
+use super::{follow::EngineFollower, listing::EngineContainer};
+
+/// Maximum number of warnings. Further containers are named when these are corrected.
+const WARNINGS_MAX: usize = 8;
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct LabelledContainer {
+    id: String,
+    #[serde(deserialize_with = "null_as_default")]
+    labels: BTreeMap<String, IgnoredAny>,
+}
+
+impl EngineFollower {
+    /// Inspects those that have started before the first event, and those with a warning, which may have ended.
+    pub(super) async fn inspect_outside_containers(&mut self) {
+        for id in Vec::from_iter(self.outside_containers().map(|(id, _)| id.clone())) {
+            self.containers.inspect(&self.client, &id);
+        }
+        if self.has_listed_labels {
+            return;
+        }
+        match self
+            .client
+            .list::<LabelledContainer>("/containers/json")
+            .await
+        {
+            Ok(listed) => {
+                self.has_listed_labels = true;
+                for container in listed {
+                    if container.labels.keys().any(|key| is_of_weft(key))
+                        && self.containers.endpoints(&container.id).is_empty()
+                    {
+                        self.containers.inspect_if_new(&self.client, &container.id);
+                    }
+                }
+            }
+            Err(error) => tracing::debug!(%error, "cannot list the labels of containers, retrying"),
+        }
+    }
+
+    pub(super) fn has_weft_labels(&self, id: &str) -> bool {
+        let container = self.containers.get(id);
+        container.is_some_and(|container| container.own_labels.first_of_weft().is_some())
+    }
+
+    pub(super) fn outside_warnings(&self) -> impl Iterator<Item = String> {
+        self.outside_containers().filter_map(|(_, container)| {
+            Some(format!(
+                "the label {} of container {} has no effect, because the container is in no network of Weft: connect it to one, or remove the label",
+                printable(container.own_labels.first_of_weft()?),
+                container.name()
+            ))
+        })
+    }
+
+    fn outside_containers(&self) -> impl Iterator<Item = (&String, &EngineContainer)> {
+        // A network that is not listed yet may be one of Weft.
+        let is_other = |id: &String| {
+            self.networks
+                .listed
+                .get(id)
+                .is_some_and(|network| network.driver != self.driver)
+        };
+        let outside = self.containers.iter().filter(move |(id, container)| {
+            container.is_running()
+                && container.network_ids().all(is_other)
+                && self.has_weft_labels(id)
+        });
+        outside.take(WARNINGS_MAX)
+    }
+}
