@@ -45,8 +45,6 @@ use super::{
 const INPUT_MAX: u64 = 1024 * 1024;
 /// Version of the plugin API.
 const API_VERSION: &str = "1.0.0";
-/// The option of Podman's network that names the Weft network, if that has another name.
-const NETWORK_OPTION: &str = keys::NETWORK;
 /// Maximum number of names of a container.
 const NAMES_MAX: usize = 250;
 /// How long a container waits for the daemon, its networks and a leader, and the interval of the attempts. At boot, Podman starts each
@@ -150,7 +148,7 @@ struct DescribedSubnet {
 impl PodmanNetwork {
     /// Returns the name of the network in Weft.
     fn network(&self) -> &str {
-        self.options.get(NETWORK_OPTION).unwrap_or(&self.name)
+        self.options.get(keys::NETWORK).unwrap_or(&self.name)
     }
 
     fn is_internal(&self) -> bool {
@@ -234,7 +232,7 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
             Err(PluginError::Daemon(error))
                 if has_code(&error, Code::NetworkExists) && Instant::now() < until =>
             {
-                sleep(RETRY_EVERY).await
+                sleep(RETRY_EVERY).await;
             }
             found => break found?,
         }
@@ -279,7 +277,7 @@ fn network_request(name: Name, described: &PodmanNetwork) -> CreateNetwork {
         ..CreateSubnet::default()
     });
     let mut options = described.options.clone();
-    options.remove(NETWORK_OPTION);
+    options.remove(keys::NETWORK);
     if described.is_internal() {
         options.insert(INTERNAL_OPTION.to_owned(), "true".to_owned());
     }

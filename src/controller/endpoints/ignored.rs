@@ -33,8 +33,6 @@ use crate::{
     },
 };
 
-/// The label that transports an [`IgnoredInput`] as JSON. Daemons of earlier releases would reject another field in the request.
-const IGNORED_LABEL: &str = keys::IGNORED;
 /// Maximum number of images that are remembered as logged. At the limit all are forgotten, and logged again.
 const IMAGES_MAX: usize = 1_024;
 /// Maximum number of endpoints with a warning. At the limit one is evicted, which may belong to a removed endpoint.
@@ -65,7 +63,7 @@ impl IgnoredInput {
     pub fn add_to(&self, mut labels: ContainerLabels) -> ContainerLabels {
         if self.needs_warning() {
             let json = serde_json::json!(self).to_string();
-            labels.insert(IGNORED_LABEL.to_owned(), json);
+            labels.insert(keys::IGNORED.to_owned(), json);
         }
         labels
     }
@@ -169,7 +167,7 @@ impl IgnoredInputs {
         let Some(labels) = &mut update.labels else {
             return update;
         };
-        let json = labels.remove(IGNORED_LABEL);
+        let json = labels.remove(keys::IGNORED);
         let ignored = json.and_then(|json| serde_json::from_str(&json).ok());
         let mut ignored: IgnoredInput = ignored.unwrap_or_default();
         ignored.unverified.retain(|key| is_read(network, key));

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    keys::{REPLICAS, STATEFUL},
     model::{NetworkRecord, printable},
-    services::labels::{REPLICAS, STATEFUL},
     tables::{CONTAINER_LABELS, ENDPOINTS},
 };
 use weft_transport::Handle;

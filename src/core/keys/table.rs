@@ -55,7 +55,7 @@ keys! {
             "the prefixes of [further labels](hosts.md#prometheus-and-traefik) that all nodes receive";
     }
     of_weft {
-        /// What a runtime has left out, as JSON.
+        /// What a runtime has left out, as JSON. Daemons of earlier releases would reject another field in the request.
         IGNORED = "weft.ignored" in RuntimeLabel;
         /// The runtime reports the labels later.
         PENDING = "weft.pending" in RuntimeLabel;

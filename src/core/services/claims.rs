@@ -14,10 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     choice::BackendDistance,
-    labels::{self, DEFAULT_NAME, OWNER, PROJECT, SINCE, agrees, is_plain},
+    labels::{self, OWNER, agrees, is_plain},
     reservations::is_reservation,
 };
-use crate::model::{ContainerLabels, Name, ServiceSpec};
+use crate::{
+    keys::{DEFAULT_NAME, PROJECT, SINCE},
+    model::{ContainerLabels, Name, ServiceSpec},
+};
 
 /// How long a service outlives the last container of its project, so that it keeps its ports and its owner while that is replaced.
 pub const KEPT_FOR: Duration = Duration::from_secs(30);

@@ -7,7 +7,7 @@ use super::{
     reservations::is_reservation,
 };
 use crate::{
-    keys::{self, TOO_LARGE},
+    keys::{self, DEFAULT_NAME, PROJECT, REPLICAS, SINCE, STATEFUL, TOO_LARGE},
     model::{
         ContainerLabels, Name, NetworkRecord, PORTS_MAX, PortError, PortMapping, ServiceSpec,
         UnixMillis,
@@ -34,24 +34,12 @@ pub const NETWORK: &str = keys::NETWORK;
 /// `false` excludes a container from the probes of the diagnosis.
 #[doc(hidden)]
 pub const PROBE: &str = keys::PROBE;
-/// `true` states that a container with a volume is meant to run on several hosts.
-#[doc(hidden)]
-pub const REPLICAS: &str = keys::REPLICAS;
-/// Added for the other containers of Compose with a volume: `PROJECT/SERVICE`.
-#[doc(hidden)]
-pub const STATEFUL: &str = keys::STATEFUL;
 /// The name of a container's service in its Compose file.
 pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The name of that file's project.
 pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// `True` for a container of `docker compose run`, which has the labels of its service, and another command.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
-/// Added for a container of a Compose project with a service: the project.
-pub(super) const PROJECT: &str = keys::PROJECT;
-/// Added with it if the name of the service is that in the Compose file.
-pub(super) const DEFAULT_NAME: &str = keys::DEFAULT_NAME;
-/// Added with it: the time at which the node of the container has received these labels.
-pub(super) const SINCE: &str = keys::SINCE;
 /// Added by the node of the container while its service [belongs](super::claims) to another project: that project.
 pub const OWNER: &str = keys::OWNER;
 /// Maximum number of characters of a project's name that are replicated and compared.

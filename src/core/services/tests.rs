@@ -329,9 +329,9 @@ fn project_keeps_its_service_until_it_has_been_absent_for_the_limit() {
         let labels = texts(&[
             (labels::SERVICE, "web"),
             (labels::PUBLISH, "80"),
-            (labels::DEFAULT_NAME, ""),
-            (labels::PROJECT, project),
-            (labels::SINCE, since),
+            (crate::keys::DEFAULT_NAME, ""),
+            (crate::keys::PROJECT, project),
+            (crate::keys::SINCE, since),
         ]);
         ServiceClaim::read(&labels).unwrap()
     };
