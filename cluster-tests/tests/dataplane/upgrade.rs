@@ -39,8 +39,13 @@ async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::
     let has_dns_process = release.0 != "0.2.0";
     let underlay = Underlay::create(2)?;
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
-    // On a busy machine a restart takes seconds. A node that is considered down loses its routes.
-    let mut cluster = Cluster::start_on_with(&previous, underlay, 2, Profile::Wan).await?;
+    // On a busy machine a restart takes seconds. In release 0.2.0, a node that is considered down loses its routes.
+    let profile = if release.0 == "0.2.0" {
+        Profile::Wan
+    } else {
+        Profile::Lan
+    };
+    let mut cluster = Cluster::start_on_with(&previous, underlay, 2, profile).await?;
     let option = format!("encrypted={is_encrypted}");
     cluster[1]
         .run(&["network", "create", "app", "-o", &option])

@@ -78,7 +78,7 @@ fn status_repairs_a_time_to_live_that_its_probes_do_not_use() -> anyhow::Result<
 
 #[test]
 #[ignore = "needs root, ip, nft and iptables"]
-fn before_release_status_names_most_causes_in_time() -> anyhow::Result<()> {
+fn before_release_status_names_most_causes() -> anyhow::Result<()> {
     let outcomes = run_seeds(100..200, 8)?;
 
     let broken = outcomes.iter().filter(|outcome| outcome.is_broken);
@@ -148,8 +148,8 @@ async fn judge(seed: u64, lab: &Lab, fault: &Fault, asked: usize) -> anyhow::Res
     let end = Instant::now() + REPAIRED_WITHIN;
     while !prober::traffic(lab).await?.is_empty() && Instant::now() < end {}
     let mut compared = compare(lab, fault, asked).await?;
-    if compared.before.is_empty() && !compared.after.is_empty() {
-        // The fault has taken effect meanwhile.
+    if compared.before.is_empty() != compared.after.is_empty() {
+        // The fault has begun or ended meanwhile, so both verdicts are correct. The next one is judged.
         compared = compare(lab, fault, asked).await?;
     }
 
@@ -189,7 +189,10 @@ async fn judge(seed: u64, lab: &Lab, fault: &Fault, asked: usize) -> anyhow::Res
         // Only now can the members probe its published port.
         lab.cluster.until_members(NODES).await?;
         lab.cluster.until_leader().await?;
-        run_remedies(lab, &doctor(node).await?)?;
+        let findings = doctor(node).await?;
+        if run_remedies(lab, &findings)? {
+            println!("seed {seed}: second remedy: {}", describe(&findings, &[]));
+        }
     }
     if has_remedy {
         let cured = until_within(CURED_WITHIN, "the remedy cures the fault", async || {
