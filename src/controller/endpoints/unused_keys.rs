@@ -133,6 +133,17 @@ fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = NodeFault> {
                 .err()?
                 .to_string()
         };
+        if key == keys::INTERNAL {
+            let message = format!(
+                "the option {key} of network {} counts as true, because {reason}",
+                network.name
+            );
+            let fault = FaultCode::IgnoredInput.warning(FaultSubject::Network(network.id), message);
+            return Some(fault.with_remedy(
+                ": ",
+                "create the network again with one of these, in lower case",
+            ));
+        }
         let remedy = format!(
             "run `weft network update {} --remove-option {}`",
             network.name,

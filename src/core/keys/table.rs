@@ -47,7 +47,7 @@ keys! {
             "the permitted clients in a [policy](policy.md)";
         POLICY = "weft.policy" in NetworkOption: by_feature, "open, audit or enforce",
             "the mode of the policy";
-        INTERNAL = "weft.internal" in NetworkOption: by_feature, "true or false",
+        INTERNAL = "weft.internal" in NetworkOption: is_switch, "true or false",
             "an [internal network](networks.md#internal-networks)";
         HOSTS = "weft.hosts" in NetworkOption: by_feature, "all, or a label of nodes",
             "the [hosts](hosts.md) that join the network";
@@ -114,6 +114,12 @@ keys! {
 
 fn is_boolean(value: &str) -> bool {
     parse_boolean(value).is_some()
+}
+
+/// All releases read each value except `false` as true. This accepts those for which that is the intention.
+fn is_switch(value: &str) -> bool {
+    value == "false"
+        || ["", "1", "on", "true", "yes"].contains(&value.to_ascii_lowercase().as_str())
 }
 
 /// For a value that its feature parses together with others. The feature refuses or reports an invalid one.
