@@ -13,6 +13,9 @@ async fn key_without_an_effect_is_reported_until_it_is_corrected() -> anyhow::Re
         r#"network create app -o weft.interal=true -o weft.docker={"labels":{"weft.policy":"enforce"}}"#,
         "endpoint create app web --join",
         "endpoint label app web weft.onn=secret weft.network=default weft.probe=no",
+        "network create none --driver null",
+        "endpoint create none db --join",
+        "endpoint label none db weft.allow=web Weft.Probe=false weft.probe=true",
     ] {
         cluster[0].run_line(line).await?.done()?;
     }
@@ -22,7 +25,7 @@ async fn key_without_an_effect_is_reported_until_it_is_corrected() -> anyhow::Re
     cluster[0].until_ready().await?;
     cluster.until_leader().await?;
     cluster[0]
-        .run_line("network inspect app --wait")
+        .run_line("network inspect none --wait")
         .await?
         .done()?;
 
@@ -33,12 +36,15 @@ async fn key_without_an_effect_is_reported_until_it_is_corrected() -> anyhow::Re
         "label weft.onn of container web has no effect, because it is unknown (the nearest key is weft.on)",
         "label weft.probe of container web has no effect, because its value must be true or false",
         "label weft.network of container web names none of the networks",
+        "label Weft.Probe of container db has no effect, because the same key",
+        "container db in network none has no effect, because a policy needs the driver overlay",
     ] {
         ensure!(status.contains(part), "{part}: {status}");
     }
     for line in [
         "network update app --remove-option weft.interal --remove-option weft.docker",
         "endpoint label app web weft.network=app weft.probe=false",
+        "endpoint rm none db",
     ] {
         cluster[0].run_line(line).await?.done()?;
     }

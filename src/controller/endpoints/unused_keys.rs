@@ -11,7 +11,7 @@ use weft_core::{
         fault::{FaultCode, FaultSubject, NodeFault},
         quote,
     },
-    keys::{self, KeyPlace},
+    keys::{self, KeyError, KeyPlace},
     model::{ContainerLabels, NetworkId, NetworkRecord, printable},
     tables::CONTAINER_LABELS,
 };
@@ -27,6 +27,8 @@ use crate::context::{
 /// Maximum number of such labels of a container, and of characters of each text. Further labels are reported when these are corrected.
 const LABELS_MAX: usize = 8;
 const LENGTH_MAX: usize = 80;
+/// The labels that count in each letter case of their key. For the others, the last one counts.
+const COMBINED: [&str; 3] = [keys::ALLOW, keys::NETWORK, keys::REPLICAS];
 
 pub(super) struct UnusedKeys(pub(super) LocalStore);
 
@@ -41,7 +43,13 @@ struct CopiedDefinition {
 /// Returns the labels to store for those that have no effect in a network.
 pub(super) fn of_labels(network: &NetworkRecord, all: &ContainerLabels) -> ContainerLabels {
     let shorten = |text: &str| text.chars().take(LENGTH_MAX).collect::<String>();
-    let unused = all.iter().filter_map(|(key, value)| {
+    let of_weft = all.iter().filter(|(key, _)| keys::is_of_weft(key));
+    let last = BTreeMap::from_iter(
+        of_weft
+            .clone()
+            .map(|(key, value)| (key.to_ascii_lowercase(), value)),
+    );
+    let unused = of_weft.filter_map(|(key, value)| {
         if key.eq_ignore_ascii_case(keys::NETWORK) && value.trim() != network.name.as_str() {
             return Some((keys::OTHER_NETWORK.to_owned(), value.trim().to_owned()));
         }
@@ -50,7 +58,10 @@ pub(super) fn of_labels(network: &NetworkRecord, all: &ContainerLabels) -> Conta
                 .starts_with(keys::UNUSED)
                 .then(|| (key.clone(), value.clone()));
         }
-        let reason = keys::check(KeyPlace::ContainerLabel, key, value).err()?;
+        let name = key.to_ascii_lowercase();
+        let is_replaced = last.get(&name) != Some(&value) && !COMBINED.contains(&name.as_str());
+        let invalid = keys::check(KeyPlace::ContainerLabel, key, value).err();
+        let reason = invalid.or(is_replaced.then_some(KeyError::Repeated))?;
         Some(keys::unused_label(key, reason))
     });
     let stored = unused.map(|(key, value)| (shorten(&key), shorten(&value)));

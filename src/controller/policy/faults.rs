@@ -17,7 +17,10 @@ use weft_core::{
 use super::{Policies, options::applies_policy};
 use crate::{
     ControllerError,
-    context::faults::{FaultInputs, FaultSource, FoundFaults},
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults},
+    },
     endpoints::properties,
 };
 
@@ -126,6 +129,9 @@ fn option_fault(network: &NetworkRecord) -> Option<NodeFault> {
 }
 
 fn without_effect(network: &NetworkRecord) -> String {
+    if network.driver.as_str() != OVERLAY {
+        return format!("has no effect, because a policy needs the driver {OVERLAY}");
+    }
     format!(
         "has no effect, because the network is open: run `weft network update {} --option {MODE_OPTION}=audit`",
         network.name

@@ -59,6 +59,8 @@ pub enum KeyError {
     OtherRuntime,
     #[error("it is a driver option of the container's endpoint")]
     EndpointOption,
+    #[error("the same key in another letter case has another value")]
+    Repeated,
 }
 
 /// Returns whether a key begins with [`PREFIX`], in any letter case.
