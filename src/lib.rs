@@ -127,29 +127,32 @@ pub mod containers {
 
 /// Operations on networks, endpoints, addresses and services.
 pub mod controller {
+    #[doc(hidden)]
     pub use weft_controller::{
-        AddMemberError, AddedMember, AddressLeases, Applied, Authority, AuthorityRotation,
-        BEFORE_LABEL_ERROR, BENCH_CAPABILITY, BENCH_MAX, BENCH_NETWORK, Backup, BenchDetails,
-        BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries, Benchmarks,
-        BlockUsage, Certificate, Certificates, ChangeSpread, ClusterChange, ClusterChanges,
-        Context, Controller, ControllerError, CreateIpam, CreateNetwork, CreateService,
-        DEFINITION_OPTION, DaemonListeners, DatagramKeys, DataplaneReadiness, DataplaneStatus,
+        AddMemberError, BEFORE_LABEL_ERROR, BENCH_CAPABILITY, BENCH_MAX, Backup, DEFINITION_OPTION,
+        DaemonListeners, EngineContainers, HostSetup, IgnoredInput, LEADERLESS_BENCH_CAPABILITY,
+        PLUGIN_UPDATE_CAPABILITY, PROJECT_LABEL, Policies, ask_for_containers, check_host,
+        engine_findings, is_warning_of_network, kernel_finding, port_users, run_program,
+    };
+    pub use weft_controller::{
+        AddedMember, AddressLeases, Applied, Authority, AuthorityRotation, BENCH_NETWORK,
+        BenchDetails, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun,
+        BenchSeries, Benchmarks, BlockUsage, Certificate, Certificates, ChangeSpread,
+        ClusterChange, ClusterChanges, Context, Controller, ControllerError, CreateIpam,
+        CreateNetwork, CreateService, DatagramKeys, DataplaneReadiness, DataplaneStatus,
         DenialReport, Dependencies, DetailedBenchRun, Disk, DockerEngine, DrainedEndpoint,
         DriverInfo, DriverKind, DriverReports, EndpointDetailView, EndpointNames, EndpointRequest,
-        EndpointState, EndpointView, Endpoints, EngineContainers, EngineEndpoint, EngineEndpoints,
-        EngineView, EntryDetail, EntryPublisher, Faults, Freshness, HostSetup, IgnoredInput,
-        JoinHost, JoinService, JoinedHost, KeyRotationReport, Keys, LEADERLESS_BENCH_CAPABILITY,
-        LaggingMember, Lifetimes, ListedNetwork, LogPosition, MemberDirectory, MemberLabels,
-        MemberWatch, MemberWatchEvent, MemberWithHistory, MessageDirection, NamedMember,
-        NamedTransition, NetworkAttachments, NetworkTables, NetworkView, Networks, NodeRemoval,
-        OutdatedNode, OwnerNode, PLUGIN_UPDATE_CAPABILITY, PROJECT_LABEL, PeerReachability,
-        Policies, PolicyTrace, PoolInUse, RaftStreams, Reachability, RemovedMember,
-        ReservedAddress, Sandbox, SandboxRequest, Service, ServiceBackend, ServiceError, Services,
-        Setup, SkippedNode, StatusView, SubnetRequest, SubnetUsage, TableSummary, TrustServices,
-        UpdateEndpoint, UpdateNetwork, UpdatedNetwork, VoteNeeded, VoterReason, VoterReport,
-        VoterRole, VotersReport, VotersWait, ask_for_containers, check_host, decode_any,
-        engine_findings, is_removal_error, is_warning_of_network, kernel_finding, port_users,
-        reads_actions, run_program,
+        EndpointState, EndpointView, Endpoints, EngineEndpoint, EngineEndpoints, EngineView,
+        EntryDetail, EntryPublisher, Faults, Freshness, JoinHost, JoinService, JoinedHost,
+        KeyRotationReport, Keys, LaggingMember, Lifetimes, ListedNetwork, LogPosition,
+        MemberDirectory, MemberLabels, MemberWatch, MemberWatchEvent, MemberWithHistory,
+        MessageDirection, NamedMember, NamedTransition, NetworkAttachments, NetworkTables,
+        NetworkView, Networks, NodeRemoval, OutdatedNode, OwnerNode, PeerReachability, PolicyTrace,
+        PoolInUse, RaftStreams, Reachability, RemovedMember, ReservedAddress, Sandbox,
+        SandboxRequest, Service, ServiceBackend, ServiceError, Services, Setup, SkippedNode,
+        StatusView, SubnetRequest, SubnetUsage, TableSummary, TrustServices, UpdateEndpoint,
+        UpdateNetwork, UpdatedNetwork, VoteNeeded, VoterReason, VoterReport, VoterRole,
+        VotersReport, VotersWait, decode_any, is_removal_error, reads_actions,
     };
 }
 
@@ -163,9 +166,12 @@ pub mod core {
 
 /// Start and stop of the daemon.
 pub mod daemon {
+    #[doc(hidden)]
     pub use weft_daemon::{
-        Daemon, DaemonError, ExitReason, StartedNode, clock_step, config, default_source, founding,
-        last_error, lookup_seed, may_block, namespaces, node_names, recovery, remove_stale_names,
+        Daemon, ExitReason, default_source, lookup_seed, may_block, namespaces, remove_stale_names,
+    };
+    pub use weft_daemon::{
+        DaemonError, StartedNode, clock_step, config, founding, last_error, node_names, recovery,
         start,
     };
 }
@@ -173,33 +179,43 @@ pub mod daemon {
 /// Links, forwarding entries and filters in the kernel.
 pub mod dataplane {
     pub use weft_dataplane::{
-        BalancerLayout, Dataplane, DataplaneError, DivertedReplies, DnsProxy, DnsRedirect,
-        DnsServers, EchoListener, HostLink, HostRoute, HostRules, InheritedProxy, Inspector,
-        Ipv6Uplink, Kernel, KernelBalancer, KernelPolicy, LinkEffect, LinkFault, Memory, Missing,
-        MountChanges, NamespaceFeature, NamespaceFeatures, OpenConnection, OpenSandbox,
-        PacketTrace, PathPorts, PathRules, Pinger, Placement, PolicyLayout, ProbePath, QueryFlow,
-        RedirectRules, ReplyRoutes, SandboxAttachment, SandboxId, Step, TransferServer,
-        TunnelGuard, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
-        connect_from, connect_tcp, connect_udp, defects, echo_packet, ends_in_weft, host_routes,
-        isolate_if_bridged, link_name, listen_for_addresses, masquerade_tunnels, nft, reconcile,
+        BalancerLayout, Dataplane, DataplaneError, DnsRedirect, DnsServers, EchoListener, HostLink,
+        HostRoute, HostRules, Inspector, Kernel, KernelBalancer, LinkEffect, LinkFault, Memory,
+        Missing, MountChanges, OpenSandbox, Pinger, Placement, ProbePath, RedirectRules,
+        SandboxAttachment, SandboxId, Step, TunnelGuard, VirtualHost, WIREGUARD_INTERFACE,
+        WireguardInterface, WireguardKind, connect_tcp, connect_udp, defects, echo_packet,
+        host_routes, isolate_if_bridged, link_name, listen_for_addresses, nft, reconcile,
         reconcile_with, route_replies, run_in_namespace, sandbox_exists, sandboxes_with_processes,
-        send_syn, steps, transfer,
+        steps,
+    };
+    #[doc(hidden)]
+    pub use weft_dataplane::{
+        DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, KernelPolicy, NamespaceFeature,
+        NamespaceFeatures, OpenConnection, PacketTrace, PathPorts, PathRules, PolicyLayout,
+        QueryFlow, ReplyRoutes, TransferServer, connect_from, ends_in_weft, masquerade_tunnels,
+        send_syn, transfer,
     };
 }
 
 /// DNS servers for endpoints and containers.
 pub mod dns {
     pub use weft_dns::{
-        Bridge, DnsClient, DnsClients, DnsLimit, DnsService, GatewayDns, HostServer,
-        InstalledRoutes, NameChange, NameFollower, NameMethod, NameSource, NameTable, NamesStatus,
-        PODMAN_DOMAIN, ProcessConfig, QueryContext, QueryOutcome, Resolvers, Rotation, SandboxDns,
-        SandboxSettings, SandboxedPlace, SearchedNetwork, TTL, Transport, Upstream, answer,
-        has_guests, process, query, resolved, run, run_all, second_resolver, serve,
+        Bridge, DnsClient, DnsClients, DnsService, InstalledRoutes, NameMethod, NameTable,
+        NamesStatus, QueryContext, QueryOutcome, Resolvers, Rotation, TTL, Transport, Upstream,
+        answer, process, query, run, serve,
+    };
+    #[doc(hidden)]
+    pub use weft_dns::{
+        DnsLimit, GatewayDns, HostServer, NameChange, NameFollower, NameSource, PODMAN_DOMAIN,
+        ProcessConfig, SandboxDns, SandboxSettings, SandboxedPlace, SearchedNetwork, has_guests,
+        resolved, run_all, second_resolver,
     };
 }
 
 /// The contract of drivers, their registry, and the drivers of Weft.
 pub mod driver {
+    #[doc(hidden)]
+    pub use weft_driver::means_already_exists;
     #[expect(deprecated, reason = "former names stay")]
     pub use weft_driver::{
         AddressRequest, Agreed, Allocation, Capability, DEFAULT_IPAM, DataplaneHealth,
@@ -210,7 +226,7 @@ pub mod driver {
         PluginOrigin, Plugins, Pool, PoolRequest, Position, Progress, ReconcileCause, Reconciled,
         Registry, RegistryError, RegistryKind, Remote, RemoteIpam, Route, SOURCE_DEADLINE,
         SandboxPlace, Scope, SourceError, SourceLookup, Spaces, TableEvent, TableInterest,
-        TunnelRequest, Veto, Why, bridge_options, means_already_exists, pick_pool,
+        TunnelRequest, Veto, Why, bridge_options, pick_pool,
     };
 }
 
@@ -255,11 +271,13 @@ pub mod store {
 
 /// The event loop, datagrams, streams and certificates.
 pub mod transport {
+    #[doc(hidden)]
+    pub use weft_transport::listen_in_tunnels;
     pub use weft_transport::{
         Backoff, BindError, ChangeReader, EchoExchange, Handle, MemberView, MembershipView,
         NodeStatus, PutError, ReadChanges, RetryLog, RowEvent, Sockets, Stopped, SyncStates,
         TableWatcher, TransitionView, Watcher, WatcherEvent, backoff, clock, host_address, join,
-        listen_in_tunnels, listen_tcp, start, streams, trust,
+        listen_tcp, start, streams, trust,
     };
 }
 
