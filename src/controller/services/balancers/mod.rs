@@ -1,4 +1,4 @@
-//! Follows the services, and runs the [rules](super::balancer_rules) of each network that has one.
+//! Follows the services, and runs the [rules] of each network that has one.
 
 mod lost_backends;
 pub(super) mod reply_routes;
