@@ -20,21 +20,33 @@ const LOST: usize = 2;
 #[ignore = "needs root and ip"]
 async fn connections_end_with_the_host_of_their_backend_but_not_with_its_daemon()
 -> anyhow::Result<()> {
-    lose_backend("--ipv6", false).await
+    lose_backend(WEFT, "--ipv6", false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and ip"]
+async fn connections_end_with_a_policy_and_after_a_restart_of_the_daemon() -> anyhow::Result<()> {
+    lose_backend(WEFT, "--ipv6 -o weft.policy=enforce", true).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip and the program of release 0.4.0"]
 async fn connections_end_with_a_policy_and_after_an_upgrade() -> anyhow::Result<()> {
-    lose_backend("--ipv6 -o weft.policy=enforce", true).await
+    let previous = Release("0.4.0").program()?;
+    lose_backend(&previous, "--ipv6 -o weft.policy=enforce", true).await
 }
 
 /// The leader removes a service of labels 30 s after its last container.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and ip"]
 async fn connections_to_a_lost_backend_end_with_their_service() -> anyhow::Result<()> {
+    remove_services("--ipv6").await?;
+    remove_services("--ipv6 -o encrypted=true").await
+}
+
+async fn remove_services(options: &str) -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
-    create_network(&cluster, "--ipv6 -o encrypted=true").await?;
+    create_network(&cluster, options).await?;
     let _backend = Backend::start(&cluster[LOST], "lost").await?;
     let client = join(&cluster, 0, "app", "client").await?;
     let mut services = Vec::new();
@@ -64,13 +76,9 @@ async fn connections_to_a_lost_backend_end_with_their_service() -> anyhow::Resul
     cluster.end().await
 }
 
-async fn lose_backend(options: &str, upgrades: bool) -> anyhow::Result<()> {
-    let program = if upgrades {
-        Release("0.4.0").program()?
-    } else {
-        WEFT.to_owned()
-    };
-    let mut cluster = Cluster::start_on(&program, Underlay::create(4)?, 3).await?;
+/// The nodes start with `program`. A restart uses the current one.
+async fn lose_backend(program: &str, options: &str, restarts: bool) -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(program, Underlay::create(4)?, 3).await?;
     create_network(&cluster, options).await?;
     let mut backends = Vec::new();
     for (at, name) in [(AWAY, "away"), (LOST, "lost")] {
@@ -102,7 +110,7 @@ async fn lose_backend(options: &str, upgrades: bool) -> anyhow::Result<()> {
 
     cluster[AWAY].stop().await?;
     cluster.power_off(LOST).await?;
-    if upgrades {
+    if restarts {
         cluster[0].stop().await?;
         cluster[0].run_program(Path::new(WEFT));
         cluster[0].start()?;
