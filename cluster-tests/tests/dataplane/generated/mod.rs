@@ -185,15 +185,6 @@ async fn judge(seed: u64, lab: &Lab, fault: &Fault, asked: usize) -> anyhow::Res
     }
 
     let has_remedy = run_remedies(lab, &findings).context(shown.clone())?;
-    if has_remedy && is_cut_off {
-        // Only now can the members probe its published port.
-        lab.cluster.until_members(NODES).await?;
-        lab.cluster.until_leader().await?;
-        let findings = doctor(node).await?;
-        if run_remedies(lab, &findings)? {
-            println!("seed {seed}: second remedy: {}", describe(&findings, &[]));
-        }
-    }
     if has_remedy {
         let cured = until_within(CURED_WITHIN, "the remedy cures the fault", async || {
             let failures = prober::all(lab, fault.node).await?;
