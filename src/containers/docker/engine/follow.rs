@@ -71,6 +71,8 @@ pub(super) struct EngineFollower {
     pub(super) containers: ContainerCache,
     /// Whether the containers that were running before the first event were searched for labels.
     pub(super) has_listed_labels: bool,
+    /// The containers with `weft.*` labels that were in no network of Weft at their last change.
+    pub(super) outside: BTreeSet<String>,
     pub(super) old_names: OldNames,
     pub(super) readiness: ContainerReadiness,
     pub(super) places: ContainerEndpoints,
@@ -377,6 +379,7 @@ impl EngineFollower {
                 self.old_names.remove(id);
                 self.readiness.remove(id);
                 self.uplinks.remove(id);
+                self.outside.remove(id);
                 self.report_warnings();
                 self.places.take(id);
                 if let Err(error) = self.controller.engine.forget_container(id).await {

@@ -187,6 +187,7 @@ pub async fn run(
         dns_probe: DnsProbe::new(dns),
         containers: ContainerCache::default(),
         has_listed_labels: false,
+        outside: BTreeSet::new(),
         old_names: Default::default(),
         readiness: Default::default(),
         places: Default::default(),

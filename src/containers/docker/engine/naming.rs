@@ -61,9 +61,7 @@ impl EngineFollower {
 
     /// Names the endpoints of one container; returns whether no change failed.
     pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
-        if self.has_weft_labels(container) {
-            self.report_warnings();
-        }
+        self.check_outside_container(container);
         self.record_project_of(container).await?;
         let admin = self
             .containers

@@ -52,6 +52,23 @@ impl EngineFollower {
         container.is_some_and(|container| container.own_labels.first_of_weft().is_some())
     }
 
+    /// Compares all known containers.
+    pub(super) fn find_outside_containers(&mut self) {
+        let known = self.containers.iter().map(|(id, _)| id);
+        self.outside = known.filter(|id| self.is_outside(id)).cloned().collect();
+    }
+
+    /// Updates the warnings after a change of one container, if it has one or needs one.
+    pub(super) fn check_outside_container(&mut self, id: &str) {
+        let had_warning = self.outside.remove(id);
+        if self.is_outside(id) {
+            self.outside.insert(id.to_owned());
+        } else if !had_warning {
+            return;
+        }
+        self.report_warnings();
+    }
+
     pub(super) fn outside_warnings(&self) -> impl Iterator<Item = String> {
         self.outside_containers().filter_map(|(_, container)| {
             Some(format!(
@@ -63,6 +80,13 @@ impl EngineFollower {
     }
 
     fn outside_containers(&self) -> impl Iterator<Item = (&String, &EngineContainer)> {
+        let outside = self.outside.iter().filter(|id| self.is_outside(id));
+        outside
+            .filter_map(|id| Some((id, self.containers.get(id)?)))
+            .take(WARNINGS_MAX)
+    }
+
+    fn is_outside(&self, id: &str) -> bool {
         // A network that is not listed yet may be one of Weft.
         let is_other = |id: &String| {
             self.networks
@@ -70,11 +94,10 @@ impl EngineFollower {
                 .get(id)
                 .is_some_and(|network| network.driver != self.driver)
         };
-        let outside = self.containers.iter().filter(move |(id, container)| {
-            container.is_running()
-                && container.network_ids().all(is_other)
-                && self.has_weft_labels(id)
-        });
-        outside.take(WARNINGS_MAX)
+        let container = self.containers.get(id);
+        self.has_weft_labels(id)
+            && container.is_some_and(|container| {
+                container.is_running() && container.network_ids().all(is_other)
+            })
     }
 }

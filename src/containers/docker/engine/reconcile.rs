@@ -92,6 +92,7 @@ impl EngineFollower {
             self.refresh_shared(&network).await?;
         }
         self.report_problems(problems);
+        self.find_outside_containers();
         self.report_warnings();
         all &= self.prune_uplinks().await;
         // Other endpoints may wait for the names of the removed ones.
