@@ -232,34 +232,34 @@ impl Handle {
             .await
     }
 
-    /// Returns the visible entries of a network, optionally of one table.
-    pub async fn list(
+    /// Returns the visible entry of each of these keys.
+    #[doc(hidden)]
+    pub async fn get_all(
         &self,
         network: NetworkId,
-        table: Option<TableName>,
-    ) -> Result<Vec<EntryView>, Stopped> {
-        let filter = WatchFilter {
-            network: Some(network),
-            table,
-            ..WatchFilter::default()
-        };
-        Ok(self.list_filtered(filter).await?.0)
-    }
-
-    /// Returns the visible entries that match a filter, and the revision from which to request changes.
-    pub async fn list_filtered(
-        &self,
-        filter: WatchFilter,
-    ) -> Result<(Vec<EntryView>, u64), Stopped> {
-        let scope = self.scope;
+        keys: Vec<(TableName, Key)>,
+    ) -> Result<Vec<Option<EntryView>>, Stopped> {
         self.ask(move |node, _| {
-            let (mut entries, revision) = node.list(&filter);
-            if scope == EntryScope::WithStale {
-                entries.extend(node.stale().list(&filter));
-            }
-            (entries, revision)
+            keys.iter()
+                .map(|(table, key)| node.netdb().get(network, table.as_str(), key.as_bytes()))
+                .collect()
         })
         .await
+    }
+
+    /// Fails unless the limits permit this node to write all of these keys.
+    #[doc(hidden)]
+    pub async fn check_room(
+        &self,
+        network: NetworkId,
+        keys: Vec<(TableName, Key)>,
+    ) -> Result<(), PutError> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        Ok(self
+            .ask(move |node, _| node.netdb().check_room(network, &keys))
+            .await??)
     }
 
     /// Returns a receiver that is notified when visible entries have changed.

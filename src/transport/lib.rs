@@ -12,6 +12,7 @@ mod gossip;
 mod handle;
 pub mod host_address;
 pub mod join;
+mod lists;
 mod members;
 mod path_sockets;
 mod paths;

@@ -85,7 +85,7 @@ pub use self::{
     config::{NetDbConfig, PushScheme},
     delivery::Delivery,
     error::WriteError,
-    logs::LogView,
+    logs::{LogView, NetworkListing},
     message::LogId,
     rejection::RejectReason,
     settings::{GossipSetting, GossipSettingError, GossipSettings},
@@ -254,10 +254,20 @@ impl NetDb {
 
     /// Returns the visible entries of a network, of one table or of all tables, sorted by table and key.
     pub fn list(&self, network: NetworkId, table: Option<&TableName>) -> Vec<EntryView> {
-        let replica = self.store.replica(network);
-        let entries = replica.map(|replica| replica.list(table));
-        let entries = entries.into_iter().flatten();
-        entries.map(|entry| self.view(network, entry)).collect()
+        let listing = self.listing(network, table);
+        listing.map_or_else(Vec::new, |listing| listing.entries(table, &[]).collect())
+    }
+
+    /// Returns a copy of a network's entries; `None` if this node does not carry it, or if it lacks the table `needed`.
+    #[doc(hidden)]
+    pub fn listing(
+        &self,
+        network: NetworkId,
+        needed: Option<&TableName>,
+    ) -> Option<NetworkListing> {
+        let replica = self.store.replica(network)?;
+        let has_table = needed.is_none_or(|table| replica.has_table(table));
+        has_table.then(|| replica.listing(self.store.our_id()))
     }
 
     fn view(

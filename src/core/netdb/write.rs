@@ -81,6 +81,21 @@ impl NetDb {
         Ok(self.store.clock.tick(now.wall).max(earliest))
     }
 
+    /// Fails unless the limits permit this node to write all of these keys.
+    #[doc(hidden)]
+    pub fn check_room(
+        &self,
+        network: NetworkId,
+        keys: &[(TableName, Key)],
+    ) -> Result<(), WriteError> {
+        let own = self.store.replica(network).zip(self.store.our_log(network));
+        let (replica, log) = own.ok_or(WriteError::NotAttached(network))?;
+        replica
+            .has_room_for_all(&log, keys)
+            .then_some(())
+            .ok_or(WriteError::Backpressure)
+    }
+
     /// The second step of [`Self::put`]: writes an entry with a given timestamp, also if a later one of another owner hides it.
     pub(crate) fn put_at(
         &mut self,

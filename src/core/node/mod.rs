@@ -42,7 +42,8 @@ use super::{
     membership::{Identity, MemberStatus, MemberUpdate, Membership, MembershipEvent},
     model::{Boot, Hlc, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
     netdb::{
-        BarrierId, CallId, EntryView, NetDb, PutMode, RejectReason, StreamCall, WriteError, WriteId,
+        BarrierId, CallId, EntryView, NetDb, NetworkListing, PutMode, RejectReason, StreamCall,
+        WriteError, WriteId,
     },
     paths::Paths,
     stale::StaleEntries,
@@ -644,15 +645,25 @@ impl Node {
 
     /// Returns the visible entries that match a filter, and the revision from which to watch changes.
     pub fn list(&self, filter: &WatchFilter) -> (Vec<EntryView>, u64) {
-        let networks: Vec<NetworkId> = match filter.network {
-            Some(network) => vec![network],
-            None => self.netdb.networks().map(|(network, _)| network).collect(),
-        };
-        let entries = networks
-            .into_iter()
-            .flat_map(|network| self.netdb.list(network, filter.table.as_ref()));
-        let entries = entries.filter(|entry| entry.key.as_bytes().starts_with(&filter.prefix));
+        let listings = self.listings(filter);
+        let entries = listings
+            .iter()
+            .flat_map(|listing| listing.entries(filter.table.as_ref(), &filter.prefix));
         (entries.collect(), self.history.revision())
+    }
+
+    /// Returns copies of the networks in which a filter can match.
+    #[doc(hidden)]
+    pub fn listings(&self, filter: &WatchFilter) -> Vec<NetworkListing> {
+        let listing = |network| self.netdb.listing(network, filter.table.as_ref());
+        match filter.network {
+            Some(network) => Vec::from_iter(listing(network)),
+            None => self
+                .netdb
+                .networks()
+                .filter_map(|(network, _)| listing(network))
+                .collect(),
+        }
     }
 
     /// Returns the history of changes.

@@ -11,21 +11,10 @@ use hashbrown::HashTable;
 
 use super::{
     key_versions::{KeyVersion, KeyVersions},
-    slots::{SlotIndex, Slots},
+    sorted_keys::{KeyRecord, KeySlot, SortedKeys},
     tables::TableId,
 };
 use crate::model::Key;
-
-/// The slot index of a key.
-pub(crate) type KeySlot = SlotIndex;
-
-/// A key of a table, and its versions by owner.
-#[derive(Clone, Debug)]
-pub(crate) struct KeyRecord {
-    pub(crate) table: TableId,
-    pub(crate) key: Key,
-    pub(crate) versions: KeyVersions,
-}
 
 /// The result of an insert.
 #[derive(Debug)]
@@ -59,7 +48,7 @@ pub(crate) struct KeyTable {
     /// A hash table instead of a tree: most of the time to apply a log entry was spent loading keys for comparisons.
     /// The order is unspecified. Copies share the table until one of them changes it.
     index: Arc<HashTable<(u32, KeySlot)>>,
-    places: Slots<KeyRecord>,
+    places: SortedKeys,
 }
 
 impl KeyTable {
@@ -67,7 +56,7 @@ impl KeyTable {
         Self {
             seed: HashSeed(seed),
             index: Arc::default(),
-            places: Slots::default(),
+            places: SortedKeys::default(),
         }
     }
 
@@ -88,7 +77,7 @@ impl KeyTable {
         if let Some(place) = self.find(hash, key) {
             return InsertResult::Existing(place, version);
         }
-        let place = self.places.put(KeyRecord {
+        let place = self.places.insert(KeyRecord {
             table: key.0,
             key: Key::new(key.1).expect("length was checked on receipt"),
             versions: KeyVersions::One(version),
@@ -114,25 +103,24 @@ impl KeyTable {
 
     /// Returns the key in a slot that is in use.
     pub(crate) fn at(&self, place: KeySlot) -> &KeyRecord {
-        &self.places[place]
+        self.places.at(place)
     }
 
-    pub(crate) fn at_mut(&mut self, place: KeySlot) -> &mut KeyRecord {
-        &mut self.places[place]
+    pub(crate) fn versions_mut(&mut self, place: KeySlot) -> &mut KeyVersions {
+        self.places.versions_mut(place)
     }
 
     pub(crate) fn get(&self, key: (TableId, &[u8])) -> Option<&KeyRecord> {
         self.find(self.hash(key), key).map(|place| self.at(place))
     }
 
-    /// Returns all keys, in unspecified order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &KeyRecord> {
-        self.places.iter()
+    pub(crate) fn sorted(&self) -> &SortedKeys {
+        &self.places
     }
 
     /// Removes a key. Its slot may be reused.
     pub(crate) fn remove(&mut self, place: KeySlot) {
-        if let Some(stored) = self.places.take(place) {
+        if let Some(stored) = self.places.remove(place) {
             let hash = self.hash((stored.table, stored.key.as_bytes()));
             let index = Arc::make_mut(&mut self.index);
             if let Ok(found) = index.find_entry(widen_hash(hash), |(_, other)| *other == place) {
@@ -188,11 +176,11 @@ mod tests {
         assert!(table.get((0, b"b")).is_none());
         assert!(table.get((1, b"a")).is_none());
         assert_eq!(table.at(a).key.as_bytes(), b"a");
-        let mut keys: Vec<_> = table
-            .iter()
+        let keys: Vec<_> = table
+            .sorted()
+            .starting_at(0, b"")
             .map(|stored| stored.key.as_bytes().to_vec())
             .collect();
-        keys.sort();
         assert_eq!(keys, [b"a", b"c"]);
     }
 

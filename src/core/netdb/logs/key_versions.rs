@@ -1,7 +1,8 @@
 //! The versions of a key: one for each log that contains it.
 
+use super::LogId;
 use crate::{
-    model::{Hlc, Value},
+    model::{Hlc, Mutated, Mutation, NodeId, Value},
     wire::signature::Hash,
 };
 
@@ -34,6 +35,34 @@ impl KeyVersions {
 
     pub(crate) fn of(&self, log: u32) -> Option<&KeyVersion> {
         self.as_slice().iter().find(|version| version.log == log)
+    }
+
+    /// Returns the visible version and its owner: of the versions in shown logs that are not tombstones, the one with the
+    /// greatest (Hlc, owner). For each owner only its newest log counts, so a key that a new generation has deleted is gone
+    /// even while the former generation is visible.
+    ///
+    /// `shown_log` returns the log in a slot, if it is shown.
+    pub(crate) fn winner(
+        &self,
+        mutated: Mutated,
+        shown_log: impl Fn(u32) -> Option<LogId>,
+    ) -> Option<(&KeyVersion, NodeId)> {
+        let is_newest = |id: &LogId| {
+            let mut others = self
+                .as_slice()
+                .iter()
+                .filter_map(|version| shown_log(version.log));
+            !others.any(|other| other.owner == id.owner && other > *id)
+        };
+        let mut shown = self.as_slice().iter().filter_map(|version| {
+            let id = shown_log(version.log)?;
+            (version.value.is_some() && is_newest(&id)).then_some((version, id.owner))
+        });
+        if mutated.has(Mutation::IgnoreOrder) {
+            shown.next()
+        } else {
+            shown.max_by_key(|(version, owner)| (version.written, *owner, version.seq))
+        }
     }
 
     /// Inserts a version. Returns the former one of the same log.

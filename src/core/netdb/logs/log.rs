@@ -9,10 +9,10 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     LogId,
     hash_tree::{TreePosition, name_hash},
-    key_table::KeySlot,
     merkle::PageHashes,
     signing::SignedHead,
     small_map::SmallMap,
+    sorted_keys::KeySlot,
 };
 use crate::model::mix;
 

@@ -11,6 +11,7 @@ mod cow_map;
 mod hash_tree;
 mod key_table;
 mod key_versions;
+mod listing;
 mod log;
 mod merkle;
 mod owners;
@@ -22,6 +23,7 @@ mod seq_set;
 mod signing;
 mod slots;
 mod small_map;
+mod sorted_keys;
 mod tables;
 mod tombstone_gc;
 mod validation;
@@ -33,7 +35,6 @@ use std::{
     sync::Arc,
 };
 
-pub use self::view::LogView;
 use self::{
     clock::WriteClock, replica::ApplyResult, returning::ReturningLogs, signing::Verifier,
     tombstone_gc::AckTracker, visibility::ReadyHeads,
@@ -50,6 +51,7 @@ pub(super) use self::{
     signing::{ENTRY_LEN, HashedEntry, IDENTITY_TABLE, SignedHead, read_entries},
     view::{copy_entries, view},
 };
+pub use self::{listing::NetworkListing, view::LogView};
 #[cfg(test)]
 pub(super) use self::{merkle::NextHead, signing::LogHead};
 use super::{

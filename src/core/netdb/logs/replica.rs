@@ -1,20 +1,25 @@
 //! The replica of one network: its logs, and for each key the versions by owner.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{
     LogEntry, LogId,
     hash_tree::{BucketSet, Sums, WIDTH},
-    key_table::{HashSeed, InsertResult, KeyRecord, KeySlot, KeyTable},
+    key_table::{HashSeed, InsertResult, KeyTable},
     key_versions::{KeyVersion, KeyVersions},
+    listing::NetworkListing,
     log::Log,
     merkle::LogUpdate,
     signing::HashedEntry,
     slots::Slots,
+    sorted_keys::{KeyRecord, KeySlot},
     tables::{TableId, Tables},
 };
 use crate::{
-    model::{Generation, Hlc, Key, Mutated, Mutation, NetworkId, NodeId, TableName, Value},
+    model::{Generation, Hlc, Key, Mutated, NetworkId, NodeId, TableName, Value},
     wire::signature::Hash,
 };
 
@@ -121,7 +126,23 @@ impl Replica {
 
     /// Returns whether a table exists, or the limit permits another one.
     pub(crate) fn has_room_for(&self, table: &TableName) -> bool {
-        self.tables.has_room_for(table.as_str())
+        self.has_table(table) || self.tables.has_room_for(1)
+    }
+
+    pub(crate) fn has_table(&self, table: &TableName) -> bool {
+        self.tables.find(table.as_str()).is_some()
+    }
+
+    /// Returns whether the limits permit all of these keys in a log.
+    pub(crate) fn has_room_for_all(&self, log: &LogId, keys: &[(TableName, Key)]) -> bool {
+        let mut tables: BTreeSet<_> = keys.iter().map(|(table, _)| table).collect();
+        tables.retain(|table| !self.has_table(table));
+        let new = keys.iter().filter(|(table, key)| {
+            self.entry_number(log, table.as_str(), key.as_bytes())
+                .is_none()
+        });
+        let stored = self.log(log).map_or(0, |log| log.entries.len());
+        self.tables.has_room_for(tables.len()) && stored + new.count() <= ENTRIES_MAX
     }
 
     /// Returns the number of stored keys.
@@ -236,7 +257,7 @@ impl Replica {
             }
             InsertResult::Existing(place, version) => {
                 let before = self.visible_entry(place);
-                let former = self.keys.at_mut(place).versions.put(version);
+                let former = self.keys.versions_mut(place).put(version);
                 (place, former, before)
             }
         };
@@ -292,7 +313,7 @@ impl Replica {
         log.tombstones.remove(&seq);
         log.pages.touch(seq);
         let before = self.visible_entry(place);
-        let (_, empty) = self.keys.at_mut(place).versions.take(at);
+        let (_, empty) = self.keys.versions_mut(place).take(at);
         let difference = self.visible_change(place, before, self.visible_entry(place));
         if empty {
             self.tables.remove_key(self.keys.at(place).table);
@@ -390,8 +411,10 @@ impl Replica {
         is_included: impl Fn(&LogId) -> bool,
     ) -> Option<NodeId> {
         let versions = &self.find(table, key)?.versions;
-        let is_shown = |log: &Log| log.shown || is_included(&log.id);
-        let (_, owner) = winner(&self.logs, self.mutated, versions, is_shown)?;
+        let is_shown = |log: &&Log| log.shown || is_included(&log.id);
+        let (_, owner) = versions.winner(self.mutated, |at| {
+            Some(self.logs.get(at).filter(is_shown)?.id)
+        })?;
         Some(owner)
     }
 
@@ -448,16 +471,20 @@ impl Replica {
             .is_some_and(|version| version.value.is_some())
     }
 
-    /// Returns the visible entries of one table or of all tables, sorted by table and key.
-    pub(crate) fn list(&self, table: Option<&TableName>) -> Vec<(TableName, Key, VisibleEntry)> {
-        let wanted = table.map(|table| self.tables.find(table.as_str()));
-        let stored = self.keys.iter();
-        let stored =
-            stored.filter(|stored| wanted.is_none_or(|wanted| wanted == Some(stored.table)));
-        let mut stored: Vec<&KeyRecord> = stored.collect();
-        stored.sort_unstable_by_key(|stored| (stored.table, &stored.key));
-        let seen = stored.into_iter().filter_map(|stored| self.view(stored));
-        seen.collect()
+    /// Returns a copy for lists. It omits the logs and the hash table, which the next write would have to copy whole.
+    pub(crate) fn listing(&self, me: NodeId) -> NetworkListing {
+        let shown = self
+            .logs
+            .iter()
+            .map(|log| log.filter(|log| log.shown).map(|log| log.id));
+        NetworkListing {
+            network: self.network,
+            me,
+            keys: self.keys.sorted().clone(),
+            tables: self.tables.clone(),
+            shown_logs: shown.collect(),
+            mutated: self.mutated,
+        }
     }
 
     /// Calls `f` for each log entry within the range, lowest first, until `f` returns false.
@@ -489,38 +516,14 @@ impl Replica {
     }
 }
 
-/// Returns the visible version of a key, and its owner: of the versions in shown logs that are not tombstones, the
-/// one with the greatest (Hlc, owner). For each owner only its newest log counts, so a key that a new generation has
-/// deleted is gone even while the former generation is visible.
-fn winner<'a>(
-    logs: &Slots<Log>,
-    mutated: Mutated,
-    versions: &'a KeyVersions,
-    is_shown: impl Fn(&Log) -> bool,
-) -> Option<(&'a KeyVersion, NodeId)> {
-    let shown_log = |version: &KeyVersion| logs.get(version.log).filter(|log| is_shown(log));
-    let is_newest = |id: &LogId| {
-        let mut others = versions.as_slice().iter().filter_map(shown_log);
-        !others.any(|other| other.id.owner == id.owner && other.id > *id)
-    };
-    let mut shown = versions.as_slice().iter().filter_map(|version| {
-        let id = shown_log(version)?.id;
-        (version.value.is_some() && is_newest(&id)).then_some((version, id.owner))
-    });
-    if mutated.has(Mutation::IgnoreOrder) {
-        shown.next()
-    } else {
-        shown.max_by_key(|(version, owner)| (version.written, *owner, version.seq))
-    }
-}
-
 /// Returns the visible entry of a key.
 fn visible_entry(
     logs: &Slots<Log>,
     mutated: Mutated,
     versions: &KeyVersions,
 ) -> Option<VisibleEntry> {
-    let (version, owner) = winner(logs, mutated, versions, |log| log.shown)?;
+    let (version, owner) =
+        versions.winner(mutated, |at| Some(logs.get(at).filter(|log| log.shown)?.id))?;
     Some(VisibleEntry {
         owner,
         written: version.written,

@@ -47,9 +47,11 @@ impl<T> Slots<T> {
         self.pages[page][at].as_ref()
     }
 
-    /// Returns all values, sorted by slot.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.pages.iter().flat_map(|page| page.iter().flatten())
+    /// Returns the content of each slot, in their order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Option<&T>> {
+        self.pages
+            .iter()
+            .flat_map(|page| page.iter().map(Option::as_ref))
     }
 }
 

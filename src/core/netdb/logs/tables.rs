@@ -31,9 +31,15 @@ impl Tables {
         self.ids.get(name).copied()
     }
 
-    /// Returns whether this node may write to a table.
-    pub(crate) fn has_room_for(&self, name: &str) -> bool {
-        self.ids.len() < TABLES_MAX || self.ids.contains_key(name)
+    /// Returns whether this node may begin so many tables.
+    pub(crate) fn has_room_for(&self, new: usize) -> bool {
+        new == 0 || self.ids.len() + new <= TABLES_MAX
+    }
+
+    /// Returns the tables by their numbers, with the counts of their stored keys.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&TableName, usize)> {
+        let used = self.slots.iter().filter(|slot| slot.keys > 0);
+        used.map(|slot| (&slot.name, slot.keys))
     }
 
     /// Returns the number of a table. `None` if the name is invalid or no number is free.
