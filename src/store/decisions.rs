@@ -12,7 +12,8 @@ use crate::core::{
 };
 
 /// The networks in which this node has had endpoints, by id. Its endpoints belong to these, and not to another network with the same id.
-const NETWORKS: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("weft_bound_networks");
+pub(super) const NETWORKS: TableDefinition<'_, u32, &[u8]> =
+    TableDefinition::new("weft_bound_networks");
 
 /// The nodes that were removed from the cluster.
 const REMOVED: TableDefinition<'_, u64, ()> = TableDefinition::new("weft_removed_nodes");

@@ -10,7 +10,7 @@ use redb::TableDefinition;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
-    Store, StoreError, StoredEndpoint, container_engine, intent,
+    Store, StoreError, StoredEndpoint, container_engine, entries, intent,
     write_times::{ENDPOINT_TIMES, WriteTimes},
 };
 use crate::core::{
@@ -171,7 +171,13 @@ impl Store {
         times: &WriteTimes,
     ) -> Result<(), StoreError> {
         let written = self.change(|transaction| {
-            times.write(transaction, ENDPOINT_TIMES, endpoint.record.id.0)?;
+            times.write(
+                &mut transaction.open_table(ENDPOINT_TIMES)?,
+                endpoint.record.id.0,
+            )?;
+            if !endpoint.joined {
+                entries::remove_of_endpoint(transaction, endpoint.record.id)?;
+            }
             let mut table = transaction.open_table(ENDPOINTS)?;
             table.insert(endpoint.record.id.0, codec::encode(endpoint).as_slice())?;
             intent::remove_intents(transaction, endpoint.record.id)
@@ -185,6 +191,7 @@ impl Store {
         let written = self.change(|transaction| {
             transaction.open_table(ENDPOINTS)?.remove(id.0)?;
             transaction.open_table(ENDPOINT_TIMES)?.remove(id.0)?;
+            entries::remove_of_endpoint(transaction, id)?;
             container_engine::forget_sandbox(transaction, id)
         });
         self.endpoint_index
@@ -202,6 +209,7 @@ impl Store {
             transaction
                 .open_table(ENDPOINT_TIMES)?
                 .remove(record.id.0)?;
+            entries::remove_of_endpoint(transaction, record.id)?;
             container_engine::forget_sandbox(transaction, record.id)?;
             container_engine::remember_former(transaction, record, now)
         });

@@ -1,23 +1,67 @@
-//! The table entries that were written through the API and belong to no endpoint.
+//! The table entries that users have written.
+//!
+//! Those with a [lifetime](EntryLifetime) have tables of their own. Releases before 0.5.0 do not read them, so a rollback cannot make
+//! such an entry permanent.
+//!
+//! **Invariants:** a key is in only one of the two kinds. The transaction that stores the leave of an endpoint removes its entries.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
-use redb::{ReadTransaction, ReadableTable, TableDefinition};
+use bincode::{Decode, Encode};
+use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 
 use super::{
     StorageFault, Store, StoreError,
     write_times::{ENTRY_TIMES, WriteTimes},
 };
 use crate::core::{
-    model::{Hlc, Key, NetworkId, TableEntry, TableName, Value},
+    model::{Boot, EndpointId, Hlc, Key, NetworkId, TableEntry, TableName, UnixMillis, Value},
     wire::codec,
 };
 
-/// The values by (network, table, key).
-pub(super) const ENTRIES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("weft_entries");
+type Raw = &'static [u8];
+
+/// The values of permanent entries by their address: (network, table, key).
+pub(super) const ENTRIES: TableDefinition<'_, Raw, Raw> = TableDefinition::new("weft_entries");
+/// A [`StoredValue`] for each other entry, by its address.
+pub(super) const TEMPORARY: TableDefinition<'_, Raw, Raw> =
+    TableDefinition::new("weft_temporary_entries");
+/// The addresses of these entries by their endpoint.
+const BY_ENDPOINT: TableDefinition<'_, (u128, Raw), ()> =
+    TableDefinition::new("weft_entries_by_endpoint");
+/// The last start that has maintained these two tables.
+const TEMPORARY_AS_OF: &str = "temporary_entries_as_of";
+
+/// What ends an entry, apart from its deletion.
+#[doc(hidden)]
+#[derive(Clone, Default, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct EntryLifetime {
+    /// The leave of this endpoint.
+    pub endpoint: Option<EndpointId>,
+    /// From the last write to the expiry.
+    pub period: Option<Range<UnixMillis>>,
+}
+
+/// The content of an entry.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct StoredValue {
+    pub value: Value,
+    pub written: Hlc,
+    pub lifetime: EntryLifetime,
+}
+
+/// The new content of a key; `None` removes it.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EntryWrite {
+    pub table: TableName,
+    pub key: Key,
+    pub content: Option<StoredValue>,
+}
 
 impl Store {
-    /// Returns the table entries that were written through the API and belong to no endpoint.
+    /// Returns the permanent entries that users have written.
     pub fn entries(&self) -> Result<Vec<(NetworkId, TableEntry)>, StoreError> {
         self.read(|transaction| {
             let mut entries = Vec::new();
@@ -36,15 +80,55 @@ impl Store {
         self.read(|transaction| {
             let mut entries = Vec::new();
             let table = transaction.open_table(ENTRIES)?;
+            let times = transaction.open_table(ENTRY_TIMES)?;
             for row in table.range(start.as_slice()..end.as_slice())? {
                 let (address, value) = row?;
-                entries.push(with_time(transaction, address.value(), value.value())?);
+                entries.push(with_time(&times, address.value(), value.value())?);
             }
             Ok(entries)
         })
     }
 
-    /// Returns one such entry with its time.
+    /// Returns the other entries of a network, including expired ones.
+    #[doc(hidden)]
+    pub fn temporary_entries(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<(TableName, Key, StoredValue)>, StoreError> {
+        let Range { start, end } = addresses_in(network);
+        self.read(|transaction| {
+            let mut entries = Vec::new();
+            for row in transaction
+                .open_table(TEMPORARY)?
+                .range(start.as_slice()..end.as_slice())?
+            {
+                let (address, content) = row?;
+                let (_, table, key): (NetworkId, _, _) = codec::decode(address.value())?;
+                entries.push((table, key, codec::decode(content.value())?));
+            }
+            Ok(entries)
+        })
+    }
+
+    /// Returns the networks with entries of either kind. It reads one row for each.
+    #[doc(hidden)]
+    pub fn networks_with_entries(&self) -> Result<BTreeSet<NetworkId>, StoreError> {
+        self.read(|transaction| {
+            let mut networks = BTreeSet::new();
+            for table in [ENTRIES, TEMPORARY] {
+                let table = transaction.open_table(table)?;
+                let mut start = Vec::new();
+                while let Some(row) = table.range(start.as_slice()..)?.next() {
+                    let (network, _, _): (_, TableName, Key) = codec::decode(row?.0.value())?;
+                    networks.insert(network);
+                    start = addresses_in(network).end;
+                }
+            }
+            Ok(networks)
+        })
+    }
+
+    /// Returns an entry of either kind with its time.
     #[doc(hidden)]
     pub fn timed_entry(
         &self,
@@ -54,18 +138,31 @@ impl Store {
     ) -> Result<Option<(TableEntry, Hlc)>, StoreError> {
         let address = codec::encode(&(network, table, key));
         self.read(|transaction| {
-            let value = transaction.open_table(ENTRIES)?.get(address.as_slice())?;
-            let entry = value.map(|value| with_time(transaction, &address, value.value()));
-            entry.transpose()
+            if let Some(value) = transaction.open_table(ENTRIES)?.get(address.as_slice())? {
+                let times = transaction.open_table(ENTRY_TIMES)?;
+                return with_time(&times, &address, value.value()).map(Some);
+            }
+            let Some(content) = transaction.open_table(TEMPORARY)?.get(address.as_slice())? else {
+                return Ok(None);
+            };
+            let StoredValue { value, written, .. } = codec::decode(content.value())?;
+            Ok(Some((
+                TableEntry {
+                    table: table.clone(),
+                    key: key.clone(),
+                    value,
+                },
+                written,
+            )))
         })
     }
 
-    /// Stores such an entry without a time, and replaces the previous value.
+    /// Stores a permanent entry without a time, and replaces the previous value.
     pub fn put_entry(&self, network: NetworkId, entry: &TableEntry) -> Result<(), StoreError> {
         self.put_timed_entry(network, entry, Hlc(0))
     }
 
-    /// Stores such an entry with its time, and replaces the previous value.
+    /// Stores a permanent entry with its time, and replaces the previous value.
     #[doc(hidden)]
     pub fn put_timed_entry(
         &self,
@@ -73,48 +170,186 @@ impl Store {
         entry: &TableEntry,
         written: Hlc,
     ) -> Result<(), StoreError> {
-        let address = codec::encode(&(network, &entry.table, &entry.key));
-        let mut times = WriteTimes::default();
-        times.insert(entry, written);
-        self.change(|transaction| {
-            let mut table = transaction.open_table(ENTRIES)?;
-            table.insert(address.as_slice(), entry.value.as_bytes())?;
-            times.write(transaction, ENTRY_TIMES, &address)
-        })
+        let TableEntry { table, key, value } = entry.clone();
+        let content = Some(StoredValue {
+            value,
+            written,
+            lifetime: EntryLifetime::default(),
+        });
+        self.write_entries(
+            network,
+            &[EntryWrite {
+                table,
+                key,
+                content,
+            }],
+        )
+        .map(drop)
     }
 
-    /// Removes such an entry, if it exists.
+    /// Removes an entry, if it exists.
     pub fn remove_entry(
         &self,
         network: NetworkId,
         table: &TableName,
         key: &Key,
     ) -> Result<(), StoreError> {
-        #[cfg(any(debug_assertions, feature = "mutations"))]
-        if self.fault_point.keeps_removed_entries() {
-            return Ok(());
-        }
-        let address = codec::encode(&(network, table, key));
+        let removal = EntryWrite {
+            table: table.clone(),
+            key: key.clone(),
+            content: None,
+        };
+        self.write_entries(network, &[removal]).map(drop)
+    }
+
+    /// Applies writes in their order, in one transaction. Returns the writes that undo them.
+    #[doc(hidden)]
+    pub fn write_entries(
+        &self,
+        network: NetworkId,
+        writes: &[EntryWrite],
+    ) -> Result<Vec<EntryWrite>, StoreError> {
         self.change(|transaction| {
-            for table in [ENTRIES, ENTRY_TIMES] {
-                transaction.open_table(table)?.remove(address.as_slice())?;
+            let mut tables = EntryTables::open(transaction)?;
+            let mut undo = Vec::with_capacity(writes.len());
+            for write in writes {
+                #[cfg(any(debug_assertions, feature = "mutations"))]
+                if write.content.is_none() && self.fault_point.keeps_removed_entries() {
+                    continue;
+                }
+                let address = codec::encode(&(network, &write.table, &write.key));
+                let temporary = write
+                    .content
+                    .as_ref()
+                    .filter(|content| content.lifetime != EntryLifetime::default());
+                let permanent = write.content.as_ref().filter(|_| temporary.is_none());
+                let former = tables.replace_permanent(&address, permanent)?;
+                let content = former.or(tables.replace_temporary(&address, temporary)?);
+                undo.push(EntryWrite {
+                    content,
+                    ..write.clone()
+                });
             }
-            Ok(())
+            undo.reverse();
+            Ok(undo)
         })
     }
 
-    /// Removes all such entries of a network.
+    /// Removes all entries of a network.
     #[doc(hidden)]
     pub fn remove_entries(&self, network: NetworkId) -> Result<(), StoreError> {
         let Range { start, end } = addresses_in(network);
         self.change(|transaction| {
-            for table in [ENTRIES, ENTRY_TIMES] {
+            for table in [ENTRIES, ENTRY_TIMES, TEMPORARY] {
                 let mut table = transaction.open_table(table)?;
                 table.retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
             }
+            let mut by_endpoint = transaction.open_table(BY_ENDPOINT)?;
+            by_endpoint.retain(|(_, address), ()| !address.starts_with(&start))?;
             Ok(())
         })
     }
+}
+
+struct EntryTables<'a> {
+    permanent: Table<'a, Raw, Raw>,
+    times: Table<'a, Raw, Raw>,
+    temporary: Table<'a, Raw, Raw>,
+    by_endpoint: Table<'a, (u128, Raw), ()>,
+}
+
+impl<'a> EntryTables<'a> {
+    fn open(transaction: &'a WriteTransaction) -> Result<Self, StorageFault> {
+        Ok(Self {
+            permanent: transaction.open_table(ENTRIES)?,
+            times: transaction.open_table(ENTRY_TIMES)?,
+            temporary: transaction.open_table(TEMPORARY)?,
+            by_endpoint: transaction.open_table(BY_ENDPOINT)?,
+        })
+    }
+
+    /// Returns the former content.
+    fn replace_permanent(
+        &mut self,
+        address: &[u8],
+        content: Option<&StoredValue>,
+    ) -> Result<Option<StoredValue>, StorageFault> {
+        let mut times = WriteTimes::default();
+        let former = if let Some(StoredValue { value, written, .. }) = content {
+            times.insert(&decode(address, value.as_bytes())?.1, *written);
+            self.permanent.insert(address, value.as_bytes())?
+        } else {
+            self.permanent.remove(address)?
+        };
+        let former = former
+            .map(|value| with_time(&self.times, address, value.value()))
+            .transpose()?;
+        times.write(&mut self.times, address)?;
+        Ok(former.map(|(entry, written)| StoredValue {
+            value: entry.value,
+            written,
+            lifetime: EntryLifetime::default(),
+        }))
+    }
+
+    /// Returns the former content.
+    fn replace_temporary(
+        &mut self,
+        address: &[u8],
+        content: Option<&StoredValue>,
+    ) -> Result<Option<StoredValue>, StorageFault> {
+        let former = match content {
+            Some(content) => self
+                .temporary
+                .insert(address, codec::encode(content).as_slice())?,
+            None => self.temporary.remove(address)?,
+        };
+        let former: Option<StoredValue> = former
+            .map(|bytes| codec::decode(bytes.value()))
+            .transpose()?;
+        if let Some(endpoint) = former.as_ref().and_then(|former| former.lifetime.endpoint) {
+            self.by_endpoint.remove((endpoint.0, address))?;
+        }
+        if let Some(endpoint) = content.and_then(|content| content.lifetime.endpoint) {
+            self.by_endpoint.insert((endpoint.0, address), ())?;
+        }
+        Ok(former)
+    }
+}
+
+pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
+    EntryTables::open(transaction).map(drop)
+}
+
+/// Removes the entries that end with an endpoint.
+pub(super) fn remove_of_endpoint(
+    transaction: &WriteTransaction,
+    endpoint: EndpointId,
+) -> Result<(), StorageFault> {
+    let mut by_endpoint = transaction.open_table(BY_ENDPOINT)?;
+    // No encoded number begins with this byte.
+    let all = (endpoint.0, [].as_slice())..(endpoint.0, [u8::MAX].as_slice());
+    for row in by_endpoint.extract_from_if(all, |_, ()| true)? {
+        transaction
+            .open_table(TEMPORARY)?
+            .remove(row?.0.value().1)?;
+    }
+    Ok(())
+}
+
+/// Removes the temporary entries if the last start was one of an earlier release. They have vanished then, and must not return.
+pub(super) fn handle_start(
+    transaction: &WriteTransaction,
+    meta: &mut Table<'_, &'static str, Raw>,
+    last: Boot,
+    now: Boot,
+) -> Result<(), StorageFault> {
+    let as_of = meta.insert(TEMPORARY_AS_OF, codec::encode(&now).as_slice())?;
+    if as_of.is_none_or(|as_of| as_of.value() != codec::encode(&last)) {
+        transaction.open_table(TEMPORARY)?.retain(|_, _| false)?;
+        transaction.open_table(BY_ENDPOINT)?.retain(|_, ()| false)?;
+    }
+    Ok(())
 }
 
 /// Returns the range of a network's addresses. The byte after the network is the length of a table name, which is at most 63.
@@ -131,12 +366,12 @@ fn decode(address: &[u8], value: &[u8]) -> Result<(NetworkId, TableEntry), Stora
 }
 
 fn with_time(
-    transaction: &ReadTransaction,
+    times: &impl ReadableTable<Raw, Raw>,
     address: &[u8],
     value: &[u8],
 ) -> Result<(TableEntry, Hlc), StorageFault> {
     let (_, entry) = decode(address, value)?;
-    let written = WriteTimes::read(&transaction.open_table(ENTRY_TIMES)?, address)?.of(&entry);
+    let written = WriteTimes::read(times, address)?.of(&entry);
     Ok((entry, written))
 }
 
@@ -191,6 +426,7 @@ mod tests {
             }
         }
 
+        assert_eq!(store.networks_with_entries().unwrap(), networks.into());
         for (removed, network) in networks.into_iter().enumerate() {
             assert_eq!(store.timed_entries(network).unwrap().len(), 2);
             store.remove_entries(network).unwrap();
@@ -199,6 +435,74 @@ mod tests {
             let times = store.read(|transaction| Ok(transaction.open_table(ENTRY_TIMES)?.len()?));
             assert_eq!(store.entries().unwrap().len(), left);
             assert_eq!(times.unwrap(), left as u64);
+        }
+    }
+
+    #[test]
+    fn endpoint_ends_only_the_entries_that_were_last_written_for_it() {
+        let store = Store::in_memory().unwrap();
+        let writes = [
+            ("a", Some(1)),
+            ("b", Some(1)),
+            ("b", None),
+            ("c", Some(1)),
+            ("c", Some(2)),
+            ("d", None),
+            ("d", Some(1)),
+        ];
+        store
+            .write_entries(NETWORK, &writes.map(|(key, endpoint)| write(key, endpoint)))
+            .unwrap();
+
+        store.remove_endpoint(EndpointId(1)).unwrap();
+
+        let is_stored = ["a", "b", "c", "d"].map(|key| {
+            let TableEntry { table, key, .. } = entry(key, "");
+            store.timed_entry(NETWORK, &table, &key).unwrap().is_some()
+        });
+        assert_eq!(is_stored, [false, true, true, false]);
+    }
+
+    #[test]
+    fn returned_writes_restore_both_kinds() {
+        let store = Store::in_memory().unwrap();
+        let content = || {
+            (
+                store.timed_entries(NETWORK).unwrap(),
+                store.temporary_entries(NETWORK).unwrap(),
+            )
+        };
+        store
+            .write_entries(NETWORK, &[write("a", None), write("b", Some(1))])
+            .unwrap();
+        let before = content();
+
+        let writes = [
+            write("a", Some(1)),
+            write("a", Some(2)),
+            write("b", None),
+            write("c", None),
+        ];
+        let undo = store.write_entries(NETWORK, &writes).unwrap();
+        store.write_entries(NETWORK, &undo).unwrap();
+
+        assert_eq!(content(), before);
+    }
+
+    fn write(key: &str, endpoint: Option<u128>) -> EntryWrite {
+        let TableEntry { table, key, value } = entry(key, "v");
+        let lifetime = EntryLifetime {
+            endpoint: endpoint.map(EndpointId),
+            period: None,
+        };
+        EntryWrite {
+            table,
+            key,
+            content: Some(StoredValue {
+                value,
+                written: Hlc(7),
+                lifetime,
+            }),
         }
     }
 

@@ -21,7 +21,7 @@ use tracing_mutex::stdsync::RwLock;
 
 use super::{
     error::{StorageFault, StoreError},
-    medium::{DiskFile, StorageMedium},
+    medium::{DiskFile, MemoryMedium, StorageMedium},
 };
 
 /// The name of the file in the data directory.
@@ -46,7 +46,7 @@ pub(super) struct DataFile {
     /// Whether the last write failed because the disk is full.
     full: AtomicBool,
     /// Lock on the directory. The file itself may not exist yet when two daemons start.
-    _lock: File,
+    _lock: Option<File>,
 }
 
 /// State of the database.
@@ -112,8 +112,26 @@ impl DataFile {
             medium,
             opened: RwLock::new(DatabaseState::ReadWrite(database)),
             full: AtomicBool::new(false),
-            _lock: lock,
+            _lock: Some(lock),
         })
+    }
+
+    /// Creates a database without a file. Its path is empty.
+    pub(super) fn in_memory() -> Result<Self, StoreError> {
+        let database = MemoryMedium
+            .open()
+            .map_err(|error| StorageFault::from(error).at(PathBuf::new()))?;
+        let file = Self {
+            path: PathBuf::new(),
+            medium: Box::new(MemoryMedium),
+            opened: RwLock::new(DatabaseState::ReadWrite(database)),
+            full: AtomicBool::new(false),
+            _lock: None,
+        };
+        file.write(Durability::Immediate, |transaction| {
+            set_format(transaction, false)
+        })?;
+        Ok(file)
     }
 
     pub(super) fn path(&self) -> &Path {

@@ -56,6 +56,8 @@ use crate::core::{
 pub use container_engine::{EngineNotes, FormerAddress, StoredSandbox};
 pub use containers::StoredContainer;
 pub use endpoints::EndpointIndex;
+#[doc(hidden)]
+pub use entries::{EntryLifetime, EntryWrite, StoredValue};
 pub use error::StorageFault;
 pub use error::StoreError;
 pub use fault_point::FaultSide;
@@ -87,9 +89,18 @@ pub struct Store {
 impl Store {
     /// Opens the file in the data directory. Creates both if necessary.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
-        let file = Arc::new(DataFile::open(directory)?);
+        Self::of(DataFile::open(directory)?)
+    }
+
+    /// Creates a store without a file.
+    #[doc(hidden)]
+    pub fn in_memory() -> Result<Self, StoreError> {
+        Self::of(DataFile::in_memory()?)
+    }
+
+    fn of(file: DataFile) -> Result<Self, StoreError> {
         let store = Self {
-            file,
+            file: Arc::new(file),
             endpoint_index: Arc::default(),
             fault_point: FaultPoint::default(),
         };
@@ -100,6 +111,12 @@ impl Store {
     /// Returns the path of the file.
     pub fn path(&self) -> &Path {
         self.file.path()
+    }
+
+    /// Returns the data directory; `None` for a store in memory.
+    #[doc(hidden)]
+    pub fn directory(&self) -> Option<&Path> {
+        self.path().parent()
     }
 
     /// Returns whether a write failed because the disk is full, and there is still no space.
@@ -150,6 +167,7 @@ impl Store {
             let boot = Boot::after(last, unix_seconds);
             table.insert(STARTS, codec::encode(&boot).as_slice())?;
             container_engine::check_former(transaction, &mut table, last, boot)?;
+            entries::handle_start(transaction, &mut table, last, boot)?;
             Ok((Generation::begun_by(boot), boot))
         })
     }
@@ -238,11 +256,28 @@ impl Store {
 
     /// Deletes everything except the start counter and the used ports: the node has left its cluster.
     pub fn clear(&self) -> Result<(), StoreError> {
+        self.clear_except(&[])
+    }
+
+    /// As [`Self::clear`], but keeps the labels and the entries, for a node without endpoints that joins its cluster again.
+    #[doc(hidden)]
+    pub fn clear_membership(&self) -> Result<(), StoreError> {
+        let labels = self.labels()?;
+        self.clear_except(&[
+            ENTRIES.name(),
+            write_times::ENTRY_TIMES.name(),
+            entries::TEMPORARY.name(),
+            decisions::NETWORKS.name(),
+        ])?;
+        self.set_labels(&labels)
+    }
+
+    fn clear_except(&self, kept: &[&str]) -> Result<(), StoreError> {
         let cleared = self.write(|transaction| {
             let names: Vec<_> = transaction.list_tables()?.collect();
             for name in names
                 .into_iter()
-                .filter(|table| table.name() != META.name())
+                .filter(|table| table.name() != META.name() && !kept.contains(&table.name()))
             {
                 transaction.delete_table(name)?;
             }
@@ -345,7 +380,7 @@ impl Store {
 /// Creates the tables that do not exist.
 fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(ENDPOINTS)?;
-    transaction.open_table(ENTRIES)?;
+    entries::create_tables(transaction)?;
     write_times::open_tables(transaction)?;
     intent::create_tables(transaction)?;
     containers::create_table(transaction)?;

@@ -1,4 +1,4 @@
-//! The storage medium of the database: a file, or a simulated disk in tests.
+//! The storage medium of the database: a file, memory, or a simulated disk in tests.
 
 use std::{
     collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::PoisonError,
@@ -8,7 +8,7 @@ use nix::{
     fcntl::{PosixFadviseAdvice, posix_fadvise},
     sys::statvfs::statvfs,
 };
-use redb::{Database, DatabaseError, StorageBackend};
+use redb::{Database, DatabaseError, StorageBackend, backends::InMemoryBackend};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 /// Cache size of redb. Its default of one gigabyte is too large here, and the kernel caches the file as well.
@@ -70,6 +70,29 @@ impl StorageMedium for DiskFile {
         statvfs(&self.0).map_or(true, |disk| {
             disk.blocks_available() * disk.fragment_size() >= MIN_FREE_BYTES
         })
+    }
+}
+
+/// The memory of this process. No write fails, so the database is opened only once.
+pub(super) struct MemoryMedium;
+
+impl StorageMedium for MemoryMedium {
+    fn open(&self) -> Result<Database, DatabaseError> {
+        Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create_with_backend(InMemoryBackend::new())
+    }
+
+    fn open_read_only(&self) -> Result<Database, DatabaseError> {
+        Err(io::Error::from(io::ErrorKind::Unsupported).into())
+    }
+
+    fn discard_cache(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn has_free_space(&self) -> bool {
+        true
     }
 }
 

@@ -4,7 +4,7 @@
 //! entry, and is ignored if such a release has changed the entry.
 
 use bincode::{Decode, Encode};
-use redb::{ReadableTable, TableDefinition, WriteTransaction};
+use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 
 use super::{StorageFault, endpoints::ENDPOINTS, entries::ENTRIES};
 use crate::core::{
@@ -53,11 +53,9 @@ impl WriteTimes {
     /// Replaces a row, or removes it if there is no time.
     pub(super) fn write<K: redb::Key + 'static>(
         &self,
-        transaction: &WriteTransaction,
-        table: TableDefinition<'_, K, &'static [u8]>,
+        table: &mut Table<'_, K, &'static [u8]>,
         key: K::SelfType<'_>,
     ) -> Result<(), StorageFault> {
-        let mut table = transaction.open_table(table)?;
         if self.0.is_empty() {
             table.remove(key)?;
         } else {
