@@ -269,7 +269,7 @@ impl MemberTable {
         gone.iter().take(limit).map(|row| row.to_update()).collect()
     }
 
-    /// Returns the members to remove: those that left longer ago than `memory`, and the oldest above [`DEPARTED_MAX`].
+    /// Returns the members to remove: those that left longer ago than `memory`, removed ephemeral ones, and the oldest above [`DEPARTED_MAX`].
     ///
     /// **Invariant:** a member is not removed because it has been down for long. After a long partition, its address
     /// is needed to reconnect.
@@ -287,7 +287,9 @@ impl MemberTable {
             .filter(|(place, member)| {
                 let left = member.state == MemberStatus::Left;
                 let is_old = now.saturating_duration_since(member.since) >= memory;
-                *place < too_many || (left && is_old)
+                let node = member.identity.node;
+                let has_ended = node.is_ephemeral() && self.is_removed(node);
+                *place < too_many || (left && (is_old || has_ended))
             })
             .map(|(_, member)| member.identity)
             .collect()

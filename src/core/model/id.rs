@@ -74,6 +74,27 @@ hex_id!(
 impl NodeId {
     /// The owner of the cluster log. It is not a node: the log contains what Raft has committed.
     pub const CLUSTER: Self = Self(0);
+
+    /// The first three bytes of ephemeral ids. They are high, because a leader of an earlier release prefers low ids as voters.
+    const EPHEMERAL_PREFIX: [u8; 3] = [0xff, 0xff, 0xee];
+
+    /// Returns a random id for a new node.
+    #[doc(hidden)]
+    pub fn generate(rng: &mut impl Rng, is_ephemeral: bool) -> Self {
+        let mut bytes = Self::random(rng).0.to_be_bytes();
+        if is_ephemeral {
+            bytes[..Self::EPHEMERAL_PREFIX.len()].copy_from_slice(&Self::EPHEMERAL_PREFIX);
+        } else if bytes.starts_with(&Self::EPHEMERAL_PREFIX) {
+            return Self::generate(rng, false);
+        }
+        Self(u64::from_be_bytes(bytes))
+    }
+
+    /// Returns whether the node has no data directory. Its id shows that, so each node knows it, also while the node is down.
+    #[doc(hidden)]
+    pub fn is_ephemeral(self) -> bool {
+        self.0.to_be_bytes().starts_with(&Self::EPHEMERAL_PREFIX)
+    }
 }
 
 /// The id that the allocator assigned to a network; never reused. 0 is the cluster scope, which every node has.

@@ -44,6 +44,27 @@ pub(super) struct DecisionInput {
     pub(super) target: usize,
 }
 
+impl DecisionInput {
+    /// Leaves the votes to the members with a data directory, if one of them has a vote or can take one. An ephemeral voter that has
+    /// ended never returns, so a majority of them would be lost for good.
+    pub(super) fn exclude_ephemeral_members(&mut self) {
+        let is_durable = |id: &u64| !NodeId(*id).is_ephemeral();
+        let can_vote = |id: &u64| {
+            self.voters.contains(id)
+                || (self.members.alive.contains(id) && !self.stalled.contains(id))
+        };
+        if self
+            .members
+            .all
+            .iter()
+            .any(|id| is_durable(id) && can_vote(id))
+        {
+            self.members.all.retain(is_durable);
+            self.stalled.retain(is_durable);
+        }
+    }
+}
+
 /// A change of the Raft membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum MembershipChange {

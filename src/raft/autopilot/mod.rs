@@ -36,6 +36,7 @@ pub use self::{
     report::{VoterReport, VoterRole, VotersReport},
 };
 use super::{types::RaftTypes, vote_release::ReleasedVotes};
+use crate::core::model::NodeId;
 
 /// Maximum number of missing log entries at which a learner can become a voter.
 const LAG_MAX: u64 = 64;
@@ -166,6 +167,11 @@ impl Autopilot {
         };
         let matched = |id| Some(replication.get(&id)?.as_ref()?.index);
         view.stalled = lagging.update(&view, matched, now);
+        // An ephemeral voter does not restart, so the leader need not wait for it.
+        let down = longer_than(false, self.min_uptime).into_iter();
+        view.gone
+            .extend(down.filter(|id| NodeId(*id).is_ephemeral()));
+        view.exclude_ephemeral_members();
         let roles = self.roles(&view, now);
         Some(AutopilotView {
             decision: decide(&view),

@@ -36,6 +36,25 @@ fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> Decisio
 }
 
 #[test]
+fn ephemeral_members_vote_only_if_no_other_member_can() {
+    let [a, b, c] = [1, 2, 3].map(|number| 0xffff_ee00_0000_0000_u64 + number);
+    let desired = |voters: &[u64], alive: &[u64], all: &[u64]| {
+        let mut view = DecisionInput {
+            us: voters[0],
+            ..view(voters, &[], alive, all)
+        };
+        view.exclude_ephemeral_members();
+        decide(&view).voters
+    };
+
+    assert_eq!(desired(&[1], &[1, a, b], &[1, a, b]), set(&[1]));
+    assert_eq!(desired(&[a], &[a, b, c], &[a, b, c]), set(&[a, b, c]));
+    assert_eq!(desired(&[a], &[a, b, c], &[1, a, b, c]), set(&[a, b, c]));
+    assert_eq!(desired(&[a, b, c], &[1, a, b, c], &[1, a, b, c]), set(&[1]));
+    assert_eq!(desired(&[1], &[1, a, b, c], &[a, b, c]), set(&[a, b, c]));
+}
+
+#[test]
 fn learner_without_progress_is_skipped_until_it_has_the_log() {
     let mut lagging = super::stalled::LaggingLearners::default();
     let start = tokio::time::Instant::now();
