@@ -29,6 +29,12 @@ impl Controller {
         self.context.run_to_completion(left).await
     }
 
+    /// The leave of a node without a data directory, which is about to stop. It is never refused.
+    #[doc(hidden)]
+    pub async fn leave_as_ephemeral(&self) -> Result<(), ControllerError> {
+        Ok(self.ephemeral.leave().await?)
+    }
+
     /// Waits until this node has left the cluster.
     pub async fn left(&self) {
         self.left.cancelled().await;

@@ -64,7 +64,7 @@ use self::{
     networks::allocation::NetworkAllocators,
     restores::Restores,
     status::StatusReporter,
-    trust::invitations::Invitations,
+    trust::{ephemeral::EphemeralMembers, invitations::Invitations},
 };
 
 #[doc(hidden)]
@@ -121,9 +121,13 @@ pub use services::{
 };
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine, StatusView};
 pub use stream_handlers::RaftStreams;
+#[doc(hidden)]
+pub use tables::request::{KeyRange, PutOptions};
 pub use trust::TrustServices;
 pub use trust::authority::Authority;
 pub use trust::certificate::{Certificate, Lifetimes};
+#[doc(hidden)]
+pub use trust::ephemeral::EPHEMERAL_CAPABILITY;
 #[doc(hidden)]
 pub use trust::invitations::AddMemberError;
 pub use trust::invitations::AddedMember;
@@ -227,6 +231,7 @@ pub struct Controller {
     pub sandbox_dns: SandboxDns,
     reporter: Arc<StatusReporter>,
     invitations: Arc<Invitations>,
+    ephemeral: Arc<EphemeralMembers>,
     diagnosis: Arc<Diagnostics>,
     left: CancellationToken,
 }
@@ -237,8 +242,7 @@ impl Controller {
         let (locks, removals) = (Arc::default(), Arc::<PendingRemovals>::default());
         let context = Context::new(&parts, removals.clone());
         let sandbox_dns = SandboxDns::default();
-        let publisher =
-            EntryPublisher::new(&parts, context.monitor(), &locks, &removals, &sandbox_dns);
+        let publisher = EntryPublisher::new(&parts, &context, &locks, &removals, &sandbox_dns);
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
@@ -265,7 +269,7 @@ impl Controller {
             &host_guard,
             &features,
         );
-        let tables = NetworkTables::new(&parts, &context, &locks, &removals);
+        let tables = NetworkTables::new(&parts, &context, &locks, &removals, &endpoints);
         let reachability = PeerReachability::new(&parts, &context);
         let engine = EngineEndpoints::new(
             &parts, &context, &locks, &publisher, &ipam, &addresses, &networks, &endpoints,
@@ -337,6 +341,7 @@ impl Controller {
             reporter: &reporter,
         });
         Self {
+            ephemeral: EphemeralMembers::new(&parts, &trust.removal),
             bench,
             trust,
             restores,

@@ -24,6 +24,8 @@ use super::{
 const DRAIN: Duration = Duration::from_secs(5);
 /// How long a starting node waits for the list of networks before it publishes its stored entries.
 const LIST_WITHIN: Duration = Duration::from_secs(3);
+/// Number of stored entries that the event loop publishes in one turn.
+const RESTORED_AT_ONCE: usize = 64;
 
 impl Controller {
     /// Publishes the entries on disk, then follows the cluster until `shutdown`.
@@ -68,6 +70,8 @@ impl Controller {
             self.members.clone().publish_paths().boxed(),
             self.members.clone().store_direct_pairs().boxed(),
             self.publisher.clone().retry_removals().boxed(),
+            self.tables.expiry.clone().run().boxed(),
+            self.ephemeral.clone().run().boxed(),
             self.trust.keys.clone().follow_keys().boxed(),
             self.trust.authorities.clone().lead_ca_rotation().boxed(),
             self.trust.keys.clone().rotate_when_due().boxed(),
@@ -156,7 +160,7 @@ impl Controller {
     async fn restore_network_entries(&self) -> Result<usize, ControllerError> {
         let networks = self.store.access(|store| {
             let endpoints = store.endpoints()?.into_iter().map(|it| it.record.network);
-            let entries = store.entries()?.into_iter().map(|(network, _)| network);
+            let entries = store.networks_with_entries()?;
             Ok(endpoints.chain(entries).collect::<BTreeSet<_>>())
         });
         let networks = networks.await?;
@@ -187,6 +191,7 @@ impl Controller {
                 .access(move |store| store.timed_entries(network))
                 .await?,
         );
+        entries.extend(self.tables.expiry.restore(network).await?);
         // Several endpoints may have the same key.
         let mut newest = BTreeMap::new();
         for (entry, written) in &entries {
@@ -197,10 +202,10 @@ impl Controller {
         if !entries.is_empty() {
             handle.attach(network).await?;
         }
-        for timed @ (entry, written) in &entries {
-            if newest[&(&entry.table, &entry.key)] == written {
-                put_until_done(|| handle.put_timed(network, vec![timed.clone()], true)).await?;
-            }
+        for part in entries.chunks(RESTORED_AT_ONCE) {
+            let mut part = part.to_vec();
+            part.retain(|(entry, written)| newest[&(&entry.table, &entry.key)] == written);
+            put_until_done(|| handle.put_timed(network, part.clone(), true)).await?;
         }
         Ok(newest.len())
     }

@@ -145,6 +145,9 @@ impl Controller {
                 let answer = answer.map_err(|error| CallRejection(error.to_string()))?;
                 Ok(answer.into())
             }
+            Service::Raft if !self.ephemeral.accepts_raft_of(from).await => Err(CallRejection(
+                "this node has no data directory, and takes no vote".to_owned(),
+            )),
             Service::Raft => Ok(self.parts.raft.handle_raft(from, request).await),
             Service::Propose => Ok(self.parts.raft.handle_propose(from, request).await),
             Service::Keys => self.answer_keys(from, &request).await,

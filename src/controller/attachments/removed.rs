@@ -85,7 +85,7 @@ impl NetworkAttachments {
         let has_endpoints = !self.store.own_endpoints(id).await?.is_empty();
         self.store
             .access(move |store| {
-                if has_endpoints || !store.timed_entries(id)?.is_empty() {
+                if has_endpoints || store.networks_with_entries()?.contains(&id) {
                     store.bind_network(&record)?;
                 }
                 Ok(())

@@ -1,9 +1,9 @@
 //! Access to the data file from asynchronous code, and queries of this node's endpoints.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use tokio::{sync::oneshot, task::spawn_blocking};
-use weft_core::model::{EndpointId, EndpointRecord, Name, NetworkId};
+use weft_core::model::{EndpointId, EndpointRecord, Key, Name, NetworkId, TableName};
 use weft_store::{EndpointIndex, Store, StoreError, StoredEndpoint};
 
 use super::result_of;
@@ -55,6 +55,23 @@ impl LocalStore {
     ) -> Result<Vec<StoredEndpoint>, ControllerError> {
         self.query_endpoints(move |own| own.of_network(network).cloned().collect())
             .await
+    }
+
+    /// Returns the keys that a driver has published in a table for the endpoints of this node.
+    pub(crate) async fn keys_of_driver(
+        &self,
+        network: NetworkId,
+        table: TableName,
+    ) -> Result<BTreeSet<Key>, ControllerError> {
+        self.query_endpoints(move |own| {
+            let joined = own.of_network(network).filter(|endpoint| endpoint.joined);
+            let entries = joined.flat_map(|endpoint| &endpoint.entries);
+            entries
+                .filter(|entry| entry.table == table)
+                .map(|entry| entry.key.clone())
+                .collect()
+        })
+        .await
     }
 
     pub(crate) async fn own_records(

@@ -12,6 +12,7 @@ pub(super) mod pending_removals;
 mod readiness;
 pub(super) mod setup_state;
 pub(super) mod tasks;
+pub(super) mod temporary_entries;
 
 use std::{
     collections::BTreeMap,
@@ -42,6 +43,7 @@ use weft_transport::{
 use self::{
     disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore,
     readiness::TableReadiness, setup_state::SetupState, tasks::TaskMonitor,
+    temporary_entries::TemporaryEntries,
 };
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
 
@@ -65,6 +67,7 @@ pub struct Context {
     raft: Raft,
     store: LocalStore,
     removals: Arc<PendingRemovals>,
+    temporary_entries: Arc<TemporaryEntries>,
     setup_states: watch::Sender<BTreeMap<NetworkId, SetupState>>,
     /// The same for the API. It changes under the lock of `setup_states`.
     setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
@@ -91,6 +94,7 @@ impl Context {
             raft: parts.raft.clone(),
             store: LocalStore::new(&parts.store),
             removals,
+            temporary_entries: Arc::default(),
             setup_states: watch::Sender::default(),
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
@@ -149,6 +153,10 @@ impl Context {
     /// Returns the registry with which features register their faults.
     pub(super) fn faults(&self) -> &FaultRegistry {
         &self.faults
+    }
+
+    pub(super) fn temporary_entries(&self) -> &Arc<TemporaryEntries> {
+        &self.temporary_entries
     }
 
     pub(super) fn monitor(&self) -> &TaskMonitor {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::future::join_all;
 use tokio::sync::watch;
 use weft_core::{
     model::{Key, NetworkId, TableName},
@@ -34,6 +35,16 @@ impl PendingRemovals {
             pending.extend(places);
             pending.len() > before
         });
+    }
+
+    /// Removes entries from the database, and adds the removals that fail.
+    pub(crate) async fn remove_or_add(&self, handle: &Handle, places: Vec<Place>) {
+        let results = join_all(places.iter().map(|place| remove_entry(handle, place))).await;
+        let failed = places
+            .into_iter()
+            .zip(results)
+            .filter(|(_, is_removed)| !is_removed);
+        self.add(failed.map(|(place, _)| place));
     }
 
     /// Deletes a pending removal: the entry is gone, or it was written again.

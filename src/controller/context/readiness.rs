@@ -33,10 +33,8 @@ impl Context {
     }
 
     /// As [`Self::network`]. A node that cannot get the list also finds the networks in which it has entries.
-    pub(crate) async fn network_or_stored(
-        &self,
-        wanted: &str,
-    ) -> Result<NetworkRecord, ControllerError> {
+    #[doc(hidden)]
+    pub async fn network_or_stored(&self, wanted: &str) -> Result<NetworkRecord, ControllerError> {
         self.find_network(wanted, WithoutList::UseStored).await
     }
 

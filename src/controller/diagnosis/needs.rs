@@ -57,7 +57,7 @@ impl NodeDoctor {
         let checked = self.store.access(move |store| {
             let file = store.path().display();
             let is_lost = matches!(store.path().try_exists(), Ok(false)) || store.is_copy()?;
-            let data = is_lost.then(|| {
+            let data = (is_lost && store.directory().is_some()).then(|| {
                 Check::Disk.problem(format!(
                     "the data file {file} was removed or replaced, so the next start loses the state of this node: run `weft leave`, and join again"
                 ))

@@ -65,7 +65,13 @@ impl Endpoints {
                 Some(_) | None => None,
             };
             let is_its = match &stored {
-                Some(stored) => is_of(stored, &entry),
+                Some(stored) => {
+                    let place = (network.id, entry.table.clone(), entry.key.clone());
+                    is_of(stored, &entry)
+                        || (entry.ours
+                            && self.context.temporary_entries().get(&place).endpoint
+                                == Some(stored.record.id))
+                }
                 None => {
                     let is_described = explained
                         .as_ref()

@@ -678,7 +678,7 @@ impl Endpoints {
     }
 
     /// Finds an endpoint of this node by name, or else by id.
-    async fn own_endpoint(
+    pub(crate) async fn own_endpoint(
         &self,
         network: &NetworkRecord,
         wanted: &str,

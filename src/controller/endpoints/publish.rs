@@ -22,12 +22,13 @@ use weft_store::{StoredEndpoint, WriteTimes};
 use weft_transport::{Backoff, Handle, PutError, Stopped};
 
 use crate::{
-    ControllerError, Dependencies,
+    Context, ControllerError, Dependencies,
     context::{
         local_store::LocalStore,
         network_locks::NetworkLocks,
         pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
         tasks::TaskMonitor,
+        temporary_entries::TemporaryEntries,
     },
     endpoints::missing_addresses,
 };
@@ -41,6 +42,7 @@ pub struct EntryPublisher {
     removals: Arc<PendingRemovals>,
     sandbox_dns: SandboxDns,
     monitor: TaskMonitor,
+    temporary_entries: Arc<TemporaryEntries>,
     address_checks: Arc<Mutex<BTreeMap<EndpointId, AddressCheck>>>,
 }
 
@@ -54,7 +56,7 @@ struct AddressCheck {
 impl EntryPublisher {
     pub(crate) fn new(
         parts: &Dependencies,
-        monitor: &TaskMonitor,
+        context: &Context,
         locks: &Arc<NetworkLocks>,
         removals: &Arc<PendingRemovals>,
         sandbox_dns: &SandboxDns,
@@ -66,7 +68,8 @@ impl EntryPublisher {
             removals: removals.clone(),
             sandbox_dns: sandbox_dns.clone(),
             address_checks: Arc::default(),
-            monitor: monitor.clone(),
+            monitor: context.monitor().clone(),
+            temporary_entries: context.temporary_entries().clone(),
         }
     }
 
@@ -352,6 +355,8 @@ impl EntryPublisher {
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
     pub(super) async fn retract(&self, endpoint: &StoredEndpoint) {
         if !defects::is_active("keep-left-entries") {
+            let of_users = self.temporary_entries.take_of_endpoint(endpoint.record.id);
+            self.remove_all(of_users).await;
             self.remove_all(entry_keys(endpoint)).await;
         }
     }
@@ -435,7 +440,7 @@ fn may_share_keys(table: &TableName) -> bool {
 }
 
 /// Returns the keys of an endpoint's entries in the order of their removal: the record with the name first.
-pub(crate) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
+pub(super) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
     let network = endpoint.record.network;
     let entries = entries(endpoint, None).into_iter().rev();
     entries

@@ -30,6 +30,15 @@ impl MemberDirectory {
         Ok(rows.map(|row| (row.key, row.record.labels)).collect())
     }
 
+    /// Returns the name and the labels of a member; `None` while it is down or starting.
+    #[doc(hidden)]
+    pub async fn published_labels(
+        &self,
+        node: NodeId,
+    ) -> Result<Option<(Name, Labels)>, ControllerError> {
+        Ok(self.handle.published_labels(node).await?)
+    }
+
     /// Returns the capabilities of all live nodes.
     pub(crate) async fn node_capabilities(
         &self,

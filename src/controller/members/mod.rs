@@ -12,7 +12,7 @@ pub(super) mod watch;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use weft_core::{
-    membership::TransitionCause,
+    membership::{MemberStatus, TransitionCause},
     model::{Labels, Name, NetworkId, NodeId},
     tables::{MEMBERS, NODES},
 };
@@ -100,7 +100,10 @@ impl MemberDirectory {
     }
 
     async fn list_at(&self) -> Result<(Vec<NamedMember>, u64), ControllerError> {
-        let (members, revision) = self.handle.members_at().await?;
+        let (mut members, revision) = self.handle.members_at().await?;
+        members.retain(|member| {
+            member.ours || member.state != MemberStatus::Left || !member.node.is_ephemeral()
+        });
         let records = self.context.node_records().await?;
         let mut labels = self.node_labels().await?;
         if !records.contains_key(&self.context.node()) {

@@ -68,6 +68,33 @@ pub struct Networks {
     applied_options: watch::Sender<BTreeMap<NetworkId, Options>>,
 }
 
+impl CreateNetwork {
+    /// Returns whether a network has the drivers, the options and the subnets that this request names.
+    #[doc(hidden)]
+    pub fn is_fulfilled_by(&self, network: &NetworkRecord) -> bool {
+        let ipam = NetworkIpam::of(network).map(|ipam| ipam.driver);
+        let has_ipam = match address_source(self.ipam.clone()) {
+            Ok(AddressSource::Driver(requested)) => ipam == Some(requested.driver),
+            Ok(AddressSource::Leader) => ipam.is_none(),
+            Ok(AddressSource::Disabled) => network.subnets.is_empty(),
+            Err(_invalid) => false,
+        };
+        // The prefix 0.0.0.0/20 requests any subnet of that size.
+        let mut prefixes = self
+            .subnets
+            .iter()
+            .filter_map(|subnet| subnet.prefix)
+            .filter(|prefix| !prefix.0.addr().is_unspecified());
+        has_ipam
+            && self.driver == network.driver
+            && self
+                .options
+                .iter()
+                .all(|(name, value)| network.options.get(name) == Some(value))
+            && prefixes.all(|prefix| network.subnets.iter().any(|subnet| subnet.prefix == prefix))
+    }
+}
+
 impl Networks {
     pub(super) fn new(
         parts: &Dependencies,

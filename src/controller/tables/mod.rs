@@ -1,24 +1,29 @@
-//! Tables: reading, and entries that users write. User entries exist as long as this node is a member.
+//! Tables: reading, and entries that users write.
+
+mod expiry;
+pub(super) mod request;
+mod writer;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use weft_core::{
-    model::{Key, NetworkId, NetworkRecord, TableEntry, TableName},
+    model::{Key, NetworkId, NetworkRecord, TableEntry, TableName, Value},
     netdb::{EntryView, PutMode},
-    tables::is_reserved,
     watch::WatchFilter,
 };
 use weft_transport::{Handle, Watcher};
 
+use self::{
+    expiry::EntryExpiry,
+    request::{KeyRange, PutOptions, TableOperation},
+    writer::TableWriter,
+};
 use super::{
-    Applied, Context, ControllerError, Dependencies, Setup, TableSummary,
+    Applied, Context, ControllerError, Dependencies, Endpoints, Setup, TableSummary,
     context::{
-        local_store::LocalStore,
-        network_locks::NetworkLocks,
-        pending_removals::{PendingRemovals, Place, remove_entry},
+        local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
     },
-    endpoints::publish::entry_keys,
 };
 
 /// A revision that no history contains. A watch from it begins with a new list.
@@ -30,8 +35,8 @@ pub struct NetworkTables {
     context: Context,
     handle: Handle,
     store: LocalStore,
-    locks: Arc<NetworkLocks>,
-    removals: Arc<PendingRemovals>,
+    writer: Arc<TableWriter>,
+    pub(super) expiry: Arc<EntryExpiry>,
     /// The tables of interest of each network's driver. Users cannot write them.
     driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
     /// The name and the id of a network without a record, which users can read.
@@ -44,14 +49,23 @@ impl NetworkTables {
         context: &Context,
         locks: &Arc<NetworkLocks>,
         removals: &Arc<PendingRemovals>,
+        endpoints: &Endpoints,
     ) -> Self {
+        let driver_tables = watch::Sender::default();
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
             store: LocalStore::new(&parts.store),
-            locks: locks.clone(),
-            removals: removals.clone(),
-            driver_tables: watch::Sender::default(),
+            writer: TableWriter::new(
+                parts,
+                context,
+                locks,
+                removals,
+                endpoints,
+                driver_tables.subscribe(),
+            ),
+            expiry: EntryExpiry::new(parts, context, locks, removals),
+            driver_tables,
             unlisted: watch::Sender::default(),
         }
     }
@@ -75,14 +89,16 @@ impl NetworkTables {
     /// Lists the tables of a network that have entries.
     pub async fn list(&self, network: &str) -> Result<Vec<TableSummary>, ControllerError> {
         let network = self.readable_network(network).await?;
-        let mut tables: BTreeMap<TableName, u64> = BTreeMap::new();
-        for entry in self.handle.list(network, None).await? {
-            *tables.entry(entry.table).or_default() += 1;
-        }
-        let views = tables
-            .into_iter()
-            .map(|(name, entries)| TableSummary { name, entries });
-        Ok(views.collect())
+        let counted = self.handle.query_network(network, None, |listing| {
+            let tables = listing.tables(None).map(|(name, _)| TableSummary {
+                name: name.clone(),
+                entries: listing.entries_after(name, &[], None).count() as u64,
+            });
+            Vec::from_iter(tables.filter(|table| table.entries > 0))
+        });
+        let mut tables = counted.await?;
+        tables.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(tables)
     }
 
     /// Lists the entries of a table.
@@ -91,8 +107,25 @@ impl NetworkTables {
         network: &str,
         table: TableName,
     ) -> Result<Vec<EntryView>, ControllerError> {
+        self.entries_in(network, table, KeyRange::default()).await
+    }
+
+    /// Lists a part of a table.
+    #[doc(hidden)]
+    pub async fn entries_in(
+        &self,
+        network: &str,
+        table: TableName,
+        range: KeyRange,
+    ) -> Result<Vec<EntryView>, ControllerError> {
         let network = self.readable_network(network).await?;
-        Ok(self.handle.list(network, Some(table)).await?)
+        let listed = self
+            .handle
+            .query_network(network, Some(table.clone()), move |listing| {
+                let entries = listing.entries_after(&table, &range.prefix, range.after.as_ref());
+                entries.take(range.limit.unwrap_or(usize::MAX)).collect()
+            });
+        Ok(listed.await?)
     }
 
     /// Returns one entry.
@@ -118,16 +151,39 @@ impl NetworkTables {
         entry: TableEntry,
         mode: PutMode,
     ) -> Result<(), ControllerError> {
-        let record = self.writable_network(network, &entry).await?;
+        let options = PutOptions {
+            mode,
+            ..PutOptions::default()
+        };
+        self.put_all(
+            network,
+            entry.table,
+            vec![(entry.key, entry.value)],
+            options,
+        )
+        .await
+    }
+
+    /// Writes entries of one table, all or none.
+    #[doc(hidden)]
+    pub async fn put_all(
+        &self,
+        network: &str,
+        table: TableName,
+        entries: Vec<(Key, Value)>,
+        options: PutOptions,
+    ) -> Result<(), ControllerError> {
+        let mode = options.mode;
+        let operation = TableOperation::put(entries, options)?;
+        let record = self
+            .writable_network(network, operation.keys(&table))
+            .await?;
         let readiness = self.context.readiness();
         match mode {
             PutMode::Upsert => readiness.wait_during_start(record.id).await?,
             PutMode::Create | PutMode::Update => readiness.require(record.id, network).await?,
         }
-        let this = self.clone();
-        self.context
-            .run_to_completion(async move { this.put_now(record, entry, mode).await })
-            .await
+        self.writer.write(record, table, operation).await
     }
 
     /// Removes an entry of this node.
@@ -137,12 +193,13 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<(), ControllerError> {
-        let id = self.context.network_or_stored(network).await?.id;
-        let this = self.clone();
-        let place = (id, table.clone(), key.clone());
-        let removed = async move { this.remove_stored(place).await };
-        if self.context.run_to_completion(removed).await? {
-            return Ok(());
+        let record = self.context.network_or_stored(network).await?;
+        let removed = self
+            .writer
+            .write(record, table.clone(), TableOperation::Remove(key.clone()))
+            .await;
+        if !matches!(removed, Err(ControllerError::NoSuchEntry)) {
+            return removed;
         }
         let owner = self.get(network, table, key).await?.owner;
         if owner == self.context.node() {
@@ -212,18 +269,21 @@ impl NetworkTables {
     async fn writable_network(
         &self,
         wanted: &str,
-        entry: &TableEntry,
+        keys: Vec<(TableName, Key)>,
     ) -> Result<NetworkRecord, ControllerError> {
         let record = self.context.network_or_stored(wanted).await?;
         if self.context.setup(record.id) == Setup::Ready {
             return Ok(record);
         }
         let network = record.clone();
-        let entry = entry.clone();
         let is_stored = self.store.access(move |store| {
             let bound = store.bound_network(network.id)?;
-            let stored = store.timed_entry(network.id, &entry.table, &entry.key)?;
-            Ok(stored.is_some() && bound.is_some_and(|bound| bound.is_same(&network)))
+            for (table, key) in &keys {
+                if store.timed_entry(network.id, table, key)?.is_none() {
+                    return Ok(false);
+                }
+            }
+            Ok(bound.is_some_and(|bound| bound.is_same(&network)))
         });
         if is_stored.await? {
             return Ok(record);
@@ -239,87 +299,5 @@ impl NetworkTables {
             .map(|network| network.id);
         let unlisted = self.unlisted.borrow().filter(|(name, _)| *name == wanted);
         listed.or_else(|error| unlisted.map(|(_, id)| id).ok_or(error))
-    }
-
-    /// The mode is checked before the entry is stored, so that a crash cannot publish a refused write.
-    async fn put_now(
-        &self,
-        record: NetworkRecord,
-        entry: TableEntry,
-        mode: PutMode,
-    ) -> Result<(), ControllerError> {
-        let network = record.id;
-        let _lock = self.locks.lock(network).await;
-        self.check_writable(network, &entry.table, &entry.key)
-            .await?;
-        let written = self
-            .handle
-            .prepare_put(network, vec![entry.clone()], mode)
-            .await?;
-        let stored = entry.clone();
-        let before = self.store.access(move |store| {
-            let before = store.timed_entry(network, &stored.table, &stored.key)?;
-            store.bind_network(&record)?;
-            store.put_timed_entry(network, &stored, written)?;
-            Ok(before)
-        });
-        let before = before.await?;
-        let put = self
-            .handle
-            .put_timed(network, vec![(entry.clone(), written)], false);
-        if let Err(error) = put.await {
-            let reverted = self.store.access(move |store| match before {
-                Some((before, written)) => store.put_timed_entry(network, &before, written),
-                None => store.remove_entry(network, &entry.table, &entry.key),
-            });
-            reverted.await?;
-            return Err(error.into());
-        }
-        self.removals.cancel(&(network, entry.table, entry.key));
-        Ok(())
-    }
-
-    /// Removes an entry: first on disk, so that it cannot return after a crash. Returns whether this node had it.
-    async fn remove_stored(&self, place: Place) -> Result<bool, ControllerError> {
-        let (network, table, key) = place.clone();
-        let _lock = self.locks.lock(network).await;
-        self.check_writable(network, &table, &key).await?;
-        let existed = self.store.access(move |store| {
-            let exists = store.timed_entry(network, &table, &key)?.is_some();
-            if exists {
-                store.remove_entry(network, &table, &key)?;
-            }
-            Ok(exists)
-        });
-        let existed = existed.await?;
-        if existed && !remove_entry(&self.handle, &place).await {
-            self.removals.add([place]);
-        }
-        Ok(existed)
-    }
-
-    /// Rejects entries and tables that Weft or a driver writes.
-    async fn check_writable(
-        &self,
-        network: NetworkId,
-        table: &TableName,
-        key: &Key,
-    ) -> Result<(), ControllerError> {
-        let place = (network, table.clone(), key.clone());
-        let own = self.store.own_endpoints(network).await?;
-        let kept = own
-            .iter()
-            .any(|endpoint| entry_keys(endpoint).contains(&place));
-        let of_driver = {
-            let tables = self.driver_tables.borrow();
-            tables
-                .get(&network)
-                .is_some_and(|tables| tables.contains(table))
-        };
-
-        if kept || of_driver || is_reserved(table) {
-            return Err(ControllerError::ReservedTable(table.to_string()));
-        }
-        Ok(())
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use tokio::{net::TcpStream, sync::watch, time::timeout};
 use weft_core::{
-    allocator::{AllocatorError, NodeAdmission},
+    allocator::{Action, AllocatorError, NodeAdmission},
     diagnosis::list,
     model::{Name, NodeId},
     paths::PATHS_CAPABILITY,
@@ -31,7 +31,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     AuthorityRotation, Certificates, Context, ControllerError, Dependencies, NodeRemoval,
-    members::paths::has_tunnels, trust::join_batches::Admissions,
+    context::propose, members::paths::has_tunnels, trust::join_batches::Admissions,
 };
 
 /// Time limit for the leader's answer. The joining node waits longer, so it receives an error that names the slow node.
@@ -199,7 +199,7 @@ impl JoinService {
         let key = key_digest(&request.csr_der).map_err(|error| JoinRefusal::Malformed {
             reason: error.to_string(),
         })?;
-        if request.replaces() {
+        if request.replaces() || request.node.is_ephemeral() {
             self.remove_predecessor(&request).await?;
         }
         let newcomer = NodeAdmission {
@@ -227,6 +227,15 @@ impl JoinService {
         let Some(former) = named.filter(|node| *node != request.node) else {
             return Ok(());
         };
+        if !request.replaces() {
+            // A program without a data directory has started again. In all other cases, the admission refuses the name.
+            if former.is_ephemeral() && !self.may_be_alive(former).await? {
+                propose(&self.raft, Action::RemoveMember { node: former })
+                    .await
+                    .map_err(refusal)?;
+            }
+            return Ok(());
+        }
         if self.may_be_alive(former).await? {
             let name = request.name.clone();
             return Err(JoinRefusal::NotDown { name });
@@ -247,9 +256,11 @@ impl JoinService {
             .map_err(|_stopped| JoinRefusal::NoLeader)?
             .into_iter();
         let Some(member) = members.find(|member| member.node == node) else {
-            return Ok(false);
+            // An ephemeral node may be between its admission and its first datagram.
+            return Ok(node.is_ephemeral());
         };
-        if member.state.is_alive() || member.doubted {
+        // A leader that is alone cannot confirm a failure. That is no reason to keep an ephemeral node, which can join again.
+        if member.state.is_alive() || (member.doubted && !node.is_ephemeral()) {
             return Ok(true);
         }
         let there = self.tls.node_at(member.addr, LIVENESS_TIMEOUT).await;

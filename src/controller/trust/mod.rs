@@ -3,6 +3,7 @@
 pub(super) mod authority;
 pub(super) mod certificate;
 pub(super) mod client;
+pub(super) mod ephemeral;
 pub(super) mod invitations;
 mod join_batches;
 pub(super) mod joins;

@@ -255,7 +255,7 @@ impl NodeRemoval {
     }
 
     /// Ignores all messages of a node from now on.
-    async fn exclude_node(&self, node: NodeId) -> Result<(), Stopped> {
+    pub(super) async fn exclude_node(&self, node: NodeId) -> Result<(), Stopped> {
         if node == self.context.node() {
             self.own_removal.cancel();
             return Ok(());

@@ -1,0 +1,172 @@
+//! The entries of this node that end at a deadline, or with an endpoint.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::PoisonError,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::model::{EndpointId, NetworkId};
+
+use super::pending_removals::Place;
+
+/// What ends an entry. The default is a permanent one.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(crate) struct EntryEnd {
+    pub(crate) deadline: Option<Instant>,
+    pub(crate) endpoint: Option<EndpointId>,
+}
+
+/// An index of such entries. The database limits their number.
+///
+/// **Invariant:** the end of an entry changes only under the lock of its network.
+#[derive(Default)]
+pub(crate) struct TemporaryEntries {
+    index: Mutex<EndIndex>,
+    first_deadline_changed: Notify,
+}
+
+#[derive(Default)]
+struct EndIndex {
+    ends: BTreeMap<Place, EntryEnd>,
+    by_deadline: BTreeSet<(Instant, Place)>,
+    by_endpoint: BTreeMap<EndpointId, BTreeSet<Place>>,
+}
+
+impl EndIndex {
+    fn remove(&mut self, place: &Place) {
+        let end = self.ends.remove(place).unwrap_or_default();
+        if let Some(deadline) = end.deadline {
+            self.by_deadline.remove(&(deadline, place.clone()));
+        }
+        if let Some(places) = end
+            .endpoint
+            .and_then(|endpoint| self.by_endpoint.get_mut(&endpoint))
+        {
+            places.remove(place);
+        }
+    }
+
+    fn first_deadline(&self) -> Option<Instant> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    }
+}
+
+impl TemporaryEntries {
+    pub(crate) fn get(&self, place: &Place) -> EntryEnd {
+        self.index().ends.get(place).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set(&self, place: Place, end: EntryEnd) {
+        let mut index = self.index();
+        index.remove(&place);
+        if let Some(deadline) = end.deadline {
+            index.by_deadline.insert((deadline, place.clone()));
+            if index.first_deadline() == Some(deadline) {
+                self.first_deadline_changed.notify_one();
+            }
+        }
+        if let Some(endpoint) = end.endpoint {
+            index
+                .by_endpoint
+                .entry(endpoint)
+                .or_default()
+                .insert(place.clone());
+        }
+        if end != EntryEnd::default() {
+            index.ends.insert(place, end);
+        }
+    }
+
+    /// Removes and returns the entries of an endpoint that has left.
+    pub(crate) fn take_of_endpoint(&self, endpoint: EndpointId) -> Vec<Place> {
+        let mut index = self.index();
+        let places = index.by_endpoint.remove(&endpoint).unwrap_or_default();
+        for place in &places {
+            index.remove(place);
+        }
+        Vec::from_iter(places)
+    }
+
+    pub(crate) fn forget_network(&self, network: NetworkId) {
+        let mut index = self.index();
+        index.ends.retain(|place, _| place.0 != network);
+        index.by_deadline.retain(|(_, place)| place.0 != network);
+    }
+
+    /// Waits for entries whose deadline has passed, and returns each once. They may be renewed before the caller has the lock. Cancel-safe.
+    pub(crate) async fn next_due(&self) -> Vec<Place> {
+        loop {
+            let first = self.index().first_deadline();
+            let changed = self.first_deadline_changed.notified();
+            match first {
+                Some(deadline) if deadline <= Instant::now() => break,
+                // Both results lead to the next check.
+                Some(deadline) => drop(timeout_at(deadline, changed).await),
+                None => changed.await,
+            }
+        }
+        let now = Instant::now();
+        let mut index = self.index();
+        let mut due = Vec::new();
+        while index
+            .first_deadline()
+            .is_some_and(|deadline| deadline <= now)
+        {
+            due.extend(index.by_deadline.pop_first().map(|(_, place)| place));
+        }
+        due
+    }
+
+    fn index(&self) -> MutexGuard<'_, EndIndex> {
+        // A panic ends the controller.
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::{sleep, timeout};
+    use weft_core::model::{Key, TableName};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_last_deadline_of_an_entry_counts() {
+        let entries = TemporaryEntries::default();
+        let start = Instant::now();
+        let after = |seconds| EntryEnd {
+            deadline: Some(start + Duration::from_secs(seconds)),
+            endpoint: None,
+        };
+        let place = |key: &str| {
+            (
+                NetworkId(1),
+                TableName::new("t").unwrap(),
+                Key::new(key).unwrap(),
+            )
+        };
+        let next = async || (entries.next_due().await, start.elapsed().as_secs());
+        for key in ["renewed", "permanent", "shortened"] {
+            entries.set(place(key), after(10));
+        }
+        let change = async {
+            sleep(Duration::from_secs(1)).await;
+            entries.set(place("renewed"), after(20));
+            entries.set(place("permanent"), EntryEnd::default());
+            entries.set(place("shortened"), after(5));
+        };
+
+        let (first, ()) = tokio::join!(next(), change);
+
+        assert_eq!(first, (vec![place("shortened")], 5));
+        assert_eq!(next().await, (vec![place("renewed")], 20));
+        assert!(timeout(Duration::from_hours(1), next()).await.is_err());
+    }
+}

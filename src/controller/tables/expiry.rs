@@ -1,0 +1,186 @@
+//! Removes the entries whose TTL has ended. Other nodes receive an ordinary deletion.
+//!
+//! A running node measures a TTL with the monotonic clock. Only a start needs the wall clock.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::Instant;
+use weft_core::model::{Hlc, NetworkId, TableEntry, UnixMillis};
+use weft_dataplane::defects;
+use weft_store::EntryWrite;
+use weft_transport::{Handle, RetryLog, Stopped};
+
+use super::request::BATCH_MAX;
+use crate::{
+    Context, ControllerError, Dependencies,
+    context::{
+        local_store::LocalStore,
+        network_locks::NetworkLocks,
+        pending_removals::{LAST_RETRY, PendingRemovals, Place},
+        temporary_entries::EntryEnd,
+    },
+};
+
+pub(crate) struct EntryExpiry {
+    context: Context,
+    handle: Handle,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    removals: Arc<PendingRemovals>,
+    log: RetryLog,
+}
+
+impl EntryExpiry {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        removals: &Arc<PendingRemovals>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            removals: removals.clone(),
+            log: RetryLog::default(),
+        })
+    }
+
+    /// Reads the temporary entries of a network, and returns those to publish. The caller has the lock of the network.
+    pub(crate) async fn restore(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<(TableEntry, Hlc)>, ControllerError> {
+        let stored = self
+            .store
+            .access(move |store| store.temporary_entries(network))
+            .await?;
+        let wall = self.context.time().wall;
+        let now = Instant::now();
+        let mut entries = Vec::new();
+        for (table, key, content) in stored {
+            let rest = content.lifetime.period.map(|period| rest_of(&period, wall));
+            let end = EntryEnd {
+                deadline: rest.map(|rest| now + rest),
+                endpoint: content.lifetime.endpoint,
+            };
+            self.context
+                .temporary_entries()
+                .set((network, table.clone(), key.clone()), end);
+            if rest != Some(Duration::ZERO) {
+                entries.push((
+                    TableEntry {
+                        table,
+                        key,
+                        value: content.value,
+                    },
+                    content.written,
+                ));
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Runs until the node stops. A network whose lock is busy does not delay the others.
+    pub(crate) async fn run(self: Arc<Self>) -> Result<(), Stopped> {
+        // The networks with a running removal, and their entries that have become due meanwhile.
+        let mut waiting = BTreeMap::<NetworkId, Vec<Place>>::new();
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                due = self.context.temporary_entries().next_due(), if !defects::is_active("skip-expiry") => {
+                    for place in due {
+                        if let Some(places) = waiting.get_mut(&place.0) {
+                            places.push(place);
+                        } else {
+                            waiting.insert(place.0, Vec::new());
+                            running.push(self.expire(place.0, vec![place]));
+                        }
+                    }
+                }
+                Some(network) = running.next() => {
+                    let mut places = waiting.remove(&network).unwrap_or_default();
+                    if !places.is_empty() {
+                        waiting.insert(network, places.split_off(places.len().min(BATCH_MAX)));
+                        running.push(self.expire(network, places));
+                    }
+                }
+                else => return Ok(()),
+            }
+        }
+    }
+
+    /// Removes those of these entries that were not renewed, and returns their network.
+    async fn expire(&self, network: NetworkId, mut places: Vec<Place>) -> NetworkId {
+        let _lock = self.locks.lock(network).await;
+        let entries = self.context.temporary_entries();
+        let now = Instant::now();
+        places.retain(|place| {
+            entries
+                .get(place)
+                .deadline
+                .is_some_and(|deadline| deadline <= now)
+        });
+        places.sort();
+        for of_table in places.chunk_by(|a, b| a.1 == b.1) {
+            let mut end = EntryEnd::default();
+            if let Err(error) = self.remove(of_table).await {
+                if self.log.is_new(&error) {
+                    tracing::warn!(%network, %error, "cannot remove expired entries from the disk, retrying");
+                }
+                end.deadline = Some(now + LAST_RETRY);
+            }
+            for place in of_table {
+                entries.set(place.clone(), end);
+            }
+        }
+        network
+    }
+
+    /// Removes entries of one table. They also vanish while the disk is full, because a start does not publish expired ones.
+    async fn remove(&self, places: &[Place]) -> Result<(), ControllerError> {
+        let (network, table, _) = places[0].clone();
+        let writes = Vec::from_iter(places.iter().cloned().map(|(_, table, key)| EntryWrite {
+            table,
+            key,
+            content: None,
+        }));
+        let stored = self
+            .store
+            .access(move |store| store.write_entries(network, &writes))
+            .await;
+        // An endpoint that has joined later may have one of the keys.
+        let taken = self.store.keys_of_driver(network, table).await?;
+        let published = places
+            .iter()
+            .filter(|(_, _, key)| !taken.contains(key))
+            .cloned()
+            .collect();
+        self.removals.remove_or_add(&self.handle, published).await;
+        stored.map(drop)
+    }
+}
+
+/// Zero also if the clock was set back to before the write: then the age of the entry is unknown.
+fn rest_of(period: &Range<UnixMillis>, now: UnixMillis) -> Duration {
+    if period.contains(&now) {
+        Duration::from_millis(period.end.0 - now.0)
+    } else {
+        Duration::ZERO
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_clock_gives_an_entry_more_than_its_ttl() {
+        let rests = [0, 99, 100, 130, 200, u64::MAX]
+            .map(|now| rest_of(&(UnixMillis(100)..UnixMillis(200)), UnixMillis(now)).as_millis());
+
+        assert_eq!(rests, [0, 0, 100, 70, 0, 0]);
+    }
+}

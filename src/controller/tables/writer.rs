@@ -1,0 +1,382 @@
+//! Writes the entries of users: first to the disk, then to the database.
+//!
+//! Requests wait in a queue for the lock of their network. Its next holder commits them as a group, with one sync of the disk and one
+//! signature. Each request is checked before that, so a crash cannot publish a refused write.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::{
+    sync::{Semaphore, oneshot, watch},
+    time::Instant,
+};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::{
+    model::{EndpointId, Key, NetworkId, NetworkRecord, TableEntry, TableName, UnixMillis, Value},
+    tables::is_reserved,
+};
+use weft_store::{EntryLifetime, EntryWrite, StoredValue};
+use weft_transport::Handle;
+
+use super::request::{BATCH_BYTES_MAX, BATCH_MAX, PutOptions, TableOperation};
+use crate::{
+    Context, ControllerError, Dependencies, Endpoints, ServiceError,
+    context::{
+        local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
+        temporary_entries::EntryEnd,
+    },
+};
+
+/// Limit of the requests in all queues. Further callers wait, and leave no work behind if they give up.
+const QUEUED_MAX: usize = 4_096;
+
+pub(super) struct TableWriter {
+    context: Context,
+    handle: Handle,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    removals: Arc<PendingRemovals>,
+    endpoints: Endpoints,
+    /// The tables of interest of each network's driver. Users cannot write them.
+    driver_tables: watch::Receiver<BTreeMap<NetworkId, Vec<TableName>>>,
+    queues: Mutex<BTreeMap<NetworkId, VecDeque<QueuedWrite>>>,
+    capacity: Arc<Semaphore>,
+}
+
+struct QueuedWrite {
+    network: NetworkRecord,
+    table: TableName,
+    operation: TableOperation,
+    reply: oneshot::Sender<Result<(), ControllerError>>,
+}
+
+/// The change of one key, after all checks.
+struct CheckedWrite {
+    stored: EntryWrite,
+    ttl: Option<Duration>,
+    /// Only the lifetime changes, which other nodes do not know.
+    is_renewal: bool,
+}
+
+impl TableWriter {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        removals: &Arc<PendingRemovals>,
+        endpoints: &Endpoints,
+        driver_tables: watch::Receiver<BTreeMap<NetworkId, Vec<TableName>>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            removals: removals.clone(),
+            endpoints: endpoints.clone(),
+            driver_tables,
+            queues: Mutex::default(),
+            capacity: Arc::new(Semaphore::new(QUEUED_MAX)),
+        })
+    }
+
+    /// Executes an operation completely or not at all. The removal of a key that this node has not stored fails with `NoSuchEntry`.
+    pub(super) async fn write(
+        self: &Arc<Self>,
+        network: NetworkRecord,
+        table: TableName,
+        operation: TableOperation,
+    ) -> Result<(), ControllerError> {
+        let permit = self.capacity.clone().acquire_owned().await;
+        let this = self.clone();
+        let written = async move {
+            let _permit = permit;
+            let id = network.id;
+            let (reply, mut replied) = oneshot::channel();
+            this.queues().entry(id).or_default().push_back(QueuedWrite {
+                network,
+                table,
+                operation,
+                reply,
+            });
+            loop {
+                tokio::select! {
+                    biased;
+                    result = &mut replied => return result.unwrap_or(Err(ControllerError::Broken("a write of entries panicked"))),
+                    _lock = this.locks.lock(id) => Box::pin(this.commit_next_group(id)).await,
+                }
+            }
+        };
+        self.context.run_to_completion(written).await
+    }
+
+    async fn commit_next_group(&self, network: NetworkId) {
+        let group = self.take_group(network);
+        // After a limit or an error of the disk, each request gets its own result.
+        let results = if group.len() > 1 {
+            self.commit(network, &group).await.ok()
+        } else {
+            None
+        };
+        let mut results = results.into_iter().flatten();
+        for request in group {
+            let result = match results.next() {
+                Some(result) => result,
+                None => self
+                    .commit(network, std::slice::from_ref(&request))
+                    .await
+                    .and_then(Result::from_iter),
+            };
+            // The receiver is dropped only when the daemon stops.
+            let _ = request.reply.send(result);
+        }
+    }
+
+    /// Takes requests from the front of a queue, up to the size of one batch, or up to one that depends on an earlier one.
+    fn take_group(&self, network: NetworkId) -> Vec<QueuedWrite> {
+        let mut queues = self.queues();
+        let mut queue = queues.remove(&network).unwrap_or_default();
+        let mut written = BTreeSet::new();
+        let mut count = 0;
+        let mut bytes = 0;
+        let fitting = queue.iter().take_while(|request| {
+            let keys = request.operation.keys(&request.table);
+            let is_dependent =
+                request.operation.is_conditional() && keys.iter().any(|key| written.contains(key));
+            count += keys.len();
+            bytes += request.operation.bytes();
+            written.extend(keys);
+            !is_dependent && count <= BATCH_MAX && bytes <= BATCH_BYTES_MAX
+        });
+        let length = fitting.count();
+        let group = queue.drain(..length).collect();
+        if !queue.is_empty() {
+            queues.insert(network, queue);
+        }
+        group
+    }
+
+    /// Returns the result of each request, or an error if none was executed.
+    async fn commit(
+        &self,
+        network: NetworkId,
+        group: &[QueuedWrite],
+    ) -> Result<Vec<Result<(), ControllerError>>, ControllerError> {
+        let puts = group
+            .iter()
+            .filter(|request| matches!(request.operation, TableOperation::Put(..)));
+        let keys = puts
+            .flat_map(|request| request.operation.keys(&request.table))
+            .collect();
+        let checks = join_all(group.iter().map(|request| self.check(request)));
+        let (checked, room) = tokio::join!(checks, self.handle.check_room(network, keys));
+        let mut writes = Vec::new();
+        let results = checked
+            .into_iter()
+            .map(|checked| checked.map(|new| writes.extend(new)))
+            .collect();
+        if let Some(last) = group.last().filter(|_| !writes.is_empty()) {
+            room?;
+            self.apply(last.network.clone(), writes).await?;
+        }
+        Ok(results)
+    }
+
+    async fn check(&self, request: &QueuedWrite) -> Result<Vec<CheckedWrite>, ControllerError> {
+        self.check_writable(request).await?;
+        let network = request.network.id;
+        let table = request.table.clone();
+        let key = match &request.operation {
+            TableOperation::Put(entries, options) => {
+                return self.check_put(request, entries, options).await;
+            }
+            TableOperation::Remove(key) => key.clone(),
+        };
+        let found = self
+            .store
+            .access(move |store| store.timed_entry(network, &table, &key));
+        let (TableEntry { table, key, .. }, _) =
+            found.await?.ok_or(ControllerError::NoSuchEntry)?;
+        Ok(vec![CheckedWrite {
+            stored: EntryWrite {
+                table,
+                key,
+                content: None,
+            },
+            ttl: None,
+            is_renewal: false,
+        }])
+    }
+
+    /// Rejects entries and tables that Weft or a driver writes.
+    async fn check_writable(&self, request: &QueuedWrite) -> Result<(), ControllerError> {
+        let QueuedWrite {
+            network,
+            table,
+            operation,
+            ..
+        } = request;
+        let taken = self.store.keys_of_driver(network.id, table.clone()).await?;
+        let is_taken = operation
+            .keys(table)
+            .iter()
+            .any(|(_, key)| taken.contains(key));
+        let of_drivers = self.driver_tables.borrow();
+        let is_of_driver = of_drivers
+            .get(&network.id)
+            .is_some_and(|tables| tables.contains(table));
+        if is_taken || is_of_driver || is_reserved(table) {
+            return Err(ControllerError::ReservedTable(table.to_string()));
+        }
+        Ok(())
+    }
+
+    async fn check_put(
+        &self,
+        request: &QueuedWrite,
+        entries: &[(Key, Value)],
+        options: &PutOptions,
+    ) -> Result<Vec<CheckedWrite>, ControllerError> {
+        let QueuedWrite {
+            network,
+            table,
+            operation,
+            ..
+        } = request;
+        let endpoint = match &options.endpoint {
+            Some(wanted) => Some(self.joined_endpoint(network, wanted).await?),
+            None => None,
+        };
+        let entries = Vec::from_iter(entries.iter().cloned().map(|(key, value)| TableEntry {
+            table: table.clone(),
+            key,
+            value,
+        }));
+        let written = self
+            .handle
+            .prepare_put(network.id, entries.clone(), options.mode)
+            .await?;
+        let visible = match options.ttl {
+            Some(_) => {
+                self.handle
+                    .get_all(network.id, operation.keys(table))
+                    .await?
+            }
+            None => vec![None; entries.len()],
+        };
+        let now = self.context.time().wall;
+        let period = options
+            .ttl
+            .map(|ttl| now..UnixMillis(now.0 + ttl.as_millis() as u64));
+        let lifetime = EntryLifetime { endpoint, period };
+        let checked =
+            entries
+                .into_iter()
+                .zip(visible)
+                .map(|(TableEntry { table, key, value }, visible)| {
+                    let renewed = visible.filter(|visible| visible.ours && visible.value == value);
+                    let written = renewed.as_ref().map_or(written, |visible| visible.written);
+                    let content = Some(StoredValue {
+                        value,
+                        written,
+                        lifetime: lifetime.clone(),
+                    });
+                    CheckedWrite {
+                        stored: EntryWrite {
+                            table,
+                            key,
+                            content,
+                        },
+                        ttl: options.ttl,
+                        is_renewal: renewed.is_some(),
+                    }
+                });
+        Ok(checked.collect())
+    }
+
+    async fn joined_endpoint(
+        &self,
+        network: &NetworkRecord,
+        wanted: &str,
+    ) -> Result<EndpointId, ControllerError> {
+        let endpoint = self.endpoints.own_endpoint(network, wanted).await?;
+        if endpoint.joined {
+            return Ok(endpoint.record.id);
+        }
+        Err(ControllerError::Named {
+            text: format!(
+                "endpoint {} has not joined network {}, so it cannot have entries: join it first",
+                endpoint.record.name, network.name
+            ),
+            error: Box::new(
+                ServiceError::Membership("has not joined the endpoint".to_owned()).into(),
+            ),
+        })
+    }
+
+    async fn apply(
+        &self,
+        record: NetworkRecord,
+        writes: Vec<CheckedWrite>,
+    ) -> Result<(), ControllerError> {
+        let network = record.id;
+        let stored = Vec::from_iter(writes.iter().map(|write| write.stored.clone()));
+        let undo = self.store.access(move |store| {
+            store.bind_network(&record)?;
+            store.write_entries(network, &stored)
+        });
+        let undo = undo.await?;
+
+        let mut puts = Vec::new();
+        let mut removed = BTreeSet::new();
+        for write in writes.iter().filter(|write| !write.is_renewal) {
+            let EntryWrite {
+                table,
+                key,
+                content,
+            } = write.stored.clone();
+            let place = (network, table.clone(), key.clone());
+            if let Some(StoredValue { value, written, .. }) = content {
+                removed.remove(&place);
+                puts.push((TableEntry { table, key, value }, written));
+            } else {
+                removed.insert(place);
+            }
+        }
+        if !puts.is_empty()
+            && let Err(error) = self.handle.put_timed(network, puts, false).await
+        {
+            self.store
+                .access(move |store| store.write_entries(network, &undo))
+                .await?;
+            return Err(error.into());
+        }
+
+        let now = Instant::now();
+        for CheckedWrite { stored, ttl, .. } in writes {
+            let place = (network, stored.table, stored.key);
+            let endpoint = stored.content.and_then(|content| content.lifetime.endpoint);
+            self.removals.cancel(&place);
+            self.context.temporary_entries().set(
+                place,
+                EntryEnd {
+                    deadline: ttl.map(|ttl| now + ttl),
+                    endpoint,
+                },
+            );
+        }
+        self.removals
+            .remove_or_add(&self.handle, Vec::from_iter(removed))
+            .await;
+        Ok(())
+    }
+
+    fn queues(&self) -> MutexGuard<'_, BTreeMap<NetworkId, VecDeque<QueuedWrite>>> {
+        // A request that is lost in a panic gets an error.
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
