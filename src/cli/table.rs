@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use weft_api::{
     client::Client,
     http::types::{
-        Blob, Change, ChangeKind, Encoding, Entry, PutEntry, PutMode, SyncState, Table, WatchEvent,
-        WatchQuery,
+        Blob, Change, ChangeKind, Encoding, Entry, PutEntries, PutEntry, PutMode, SyncState, Table,
+        WatchEvent, WatchQuery,
     },
 };
 use weft_core::model::{NodeId, TableName, Value};
@@ -45,6 +45,7 @@ pub(super) async fn run(
         TableCommand::Ls {
             network,
             table: None,
+            ..
         } => {
             let tables = client.tables(&network).await?;
             output.answer(&tables, |tables| show_tables(tables))?;
@@ -52,8 +53,16 @@ pub(super) async fn run(
         TableCommand::Ls {
             network,
             table: Some(table),
+            prefix,
+            after,
+            limit,
+            base64,
         } => {
-            let entries = client.entries(&network, &table).await?;
+            let prefix = parse(&prefix.unwrap_or_default(), encoding(base64))?;
+            let after = parse(&after.unwrap_or_default(), encoding(base64))?;
+            let entries = client
+                .entries_page(&network, &table, &prefix, &after, limit.map(usize::from))
+                .await?;
             let names = names(client, output).await?;
             output.answer(&entries, |entries| show_entries(entries, &names))?;
         }
@@ -66,6 +75,8 @@ pub(super) async fn run(
             value,
             create,
             update,
+            ttl,
+            endpoint,
             wait,
         } => {
             let mode = match (create, update) {
@@ -74,11 +85,23 @@ pub(super) async fn run(
                 (false, false) => PutMode::Upsert,
             };
             let value = read_value(&value, at.encoding())?;
-            let entry = PutEntry { value, mode };
             let began = Instant::now();
-            client
-                .put_with(&at.network, &at.table, &at.key()?, &entry)
-                .await?;
+            if ttl.is_none() && endpoint.is_none() {
+                client
+                    .put_with(
+                        &at.network,
+                        &at.table,
+                        &at.key()?,
+                        &PutEntry { value, mode },
+                    )
+                    .await?;
+            } else {
+                let mut request = PutEntries::new([(at.key()?, value)]);
+                request.mode = mode;
+                request.ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+                request.endpoint = endpoint;
+                client.put_all(&at.network, &at.table, &request).await?;
+            }
             return confirm(client, output, (&at, "put"), wait, began).await;
         }
         TableCommand::Rm { at, wait } => {

@@ -11,6 +11,7 @@ use tokio::{
     net::TcpStream,
     process::Command,
 };
+use weft::api::http::types::PutEntries;
 
 use super::{
     WEFT,
@@ -40,6 +41,8 @@ async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Resu
         ("GET /v1/token", address, token, "404"),
         ("GET /v1/members/../token", address, token, "404"),
         ("GET /v1/cluster/backup", address, token, "404"),
+        ("GET /v1/networks/app/tables/t", address, "wrong", "401"),
+        ("GET /v1/networks/../tables/..", address, token, "404"),
         ("POST /v1/networks", address, token, "405"),
     ] {
         let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
@@ -79,6 +82,31 @@ async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Resu
     let fill = "[source, destination, port].forEach((field, at) => field.value = ['web', 'db', '9'][at]); tracer.requestSubmit()";
     browser.evaluate(fill).await?;
     browser.until_shown(&["socket\t✗ failed"]).await?;
+
+    let entries = (0..101).map(|number| {
+        (
+            format!("ü+{number:03}").as_str().into(),
+            "<b>bold</b>".into(),
+        )
+    });
+    cluster[1]
+        .client()
+        .put_all("app", "notes", &PutEntries::new(entries))
+        .await?;
+    browser
+        .evaluate("search.value = ''; location.hash = '#/networks'")
+        .await?;
+    browser.until_shown(&["Networks (1)"]).await?;
+    browser.evaluate(&follow("app")).await?;
+    browser
+        .until_shown(&["Tables of app", "notes\t101"])
+        .await?;
+    browser.evaluate(&follow("notes")).await?;
+    browser.until_shown(&["ü+099\t<b>bold</b>\tn2"]).await?;
+    browser.evaluate(&follow("Next page")).await?;
+    browser.until_shown(&["Written\nü+100\t<b>"]).await?;
+    weft(&cluster[1], "table put app notes ü+100 new").await?;
+    browser.until_shown(&["ü+100\tnew"]).await?;
 
     // The name of a table is a user's text in a finding.
     let host = cluster.underlay()?.host(1).path();

@@ -29,13 +29,13 @@ use weft_plugin::ResponseStream;
 
 use self::uri::{
     driver_uri, endpoint_uri, entry_uri, join_uri, network_uri, plugin_uri, table_uri, watch_uri,
-    with_wait,
+    with_query, with_wait,
 };
 use super::http::types::{
     Applied, Blob, Code, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
     ErrorBody, Failure, JoinQuery, Leave, Left, LeftEndpoint, ListedNetwork, Network,
-    NetworkDetail, PluginInfo, PutEntry, PutMode, RotateToken, Status, Table, Token, UpdateNetwork,
-    UpdatedNetwork, WatchQuery,
+    NetworkDetail, PluginInfo, PutEntries, PutEntry, PutMode, RotateToken, Status, Table, Token,
+    UpdateNetwork, UpdatedNetwork, WatchQuery,
 };
 use super::http::{dataplane::NetworkDataplane, ipam::Pool};
 
@@ -372,6 +372,31 @@ impl Client {
         self.get(&table_uri(network, table)).await
     }
 
+    /// Requests at most `limit` entries whose keys have a prefix and are greater than `after`. Both may be empty.
+    pub async fn entries_page(
+        &self,
+        network: &str,
+        table: &str,
+        prefix: &Blob,
+        after: &Blob,
+        limit: Option<usize>,
+    ) -> Result<Vec<Entry>, ClientError> {
+        let uri = with_query(
+            table_uri(network, table),
+            &[
+                ("encoding", Some("base64")),
+                ("prefix", Some(&prefix.to_base64())),
+                ("after", Some(&after.to_base64())),
+                ("limit", limit.map(|limit| limit.to_string()).as_deref()),
+            ],
+        );
+        let mut entries: Vec<Entry> = self.get(&uri).await?;
+        // Releases before 0.5.0 ignore the parameters.
+        entries.retain(|entry| entry.key > *after && entry.key.0.starts_with(&prefix.0));
+        entries.truncate(limit.unwrap_or(usize::MAX));
+        Ok(entries)
+    }
+
     /// Requests one entry.
     pub async fn entry(
         &self,
@@ -405,6 +430,29 @@ impl Client {
     ) -> Result<(), ClientError> {
         self.send_without_reply(Method::PUT, &entry_uri(network, table, key), Some(entry))
             .await
+    }
+
+    /// Writes several entries of this node, or entries that expire or end with an endpoint.
+    pub async fn put_all(
+        &self,
+        network: &str,
+        table: &str,
+        entries: &PutEntries,
+    ) -> Result<(), ClientError> {
+        let uri = table_uri(network, table) + "/entries";
+        match self
+            .send_without_reply(Method::POST, &uri, Some(entries))
+            .await
+        {
+            Err(ClientError::Refused(failure)) if failure.code == Code::MethodNotAllowed => {
+                Err(Failure::new(
+                    failure.code,
+                    "this write needs a daemon of weft 0.5.0 or later: upgrade and restart it",
+                )
+                .into())
+            }
+            result => result,
+        }
     }
 
     /// Removes an entry of this node.

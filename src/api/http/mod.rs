@@ -19,6 +19,7 @@ mod error_codes;
 pub(super) mod extract;
 mod health;
 pub mod ipam;
+mod local;
 pub mod members;
 mod metric_help;
 mod metrics;
@@ -47,6 +48,8 @@ pub use blob::Base64Error;
 pub use error::Exit;
 #[doc(hidden)]
 pub use extract::with_fallbacks;
+#[doc(hidden)]
+pub use local::LocalApi;
 pub use routes::{metrics_routes, routes};
 #[doc(hidden)]
 pub use tcp_server::TcpServer;

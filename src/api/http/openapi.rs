@@ -8,7 +8,7 @@ use super::{
     error::{ErrorBody, Failure},
     extract::{Body, PathParams, QueryString},
     parameters::{ParameterNames, fields},
-    responses::{Created, Events, Exposition},
+    responses::{Created, Events, Exposition, LargeJson},
 };
 
 /// A route with one method.
@@ -208,6 +208,12 @@ impl<T: Describe> Describe for Result<T, Failure> {
 }
 
 impl<T: JsonSchema> Describe for Json<T> {
+    fn add_to(description: &mut OperationBuilder<'_>) {
+        description.add_json::<T>("200", "Success.");
+    }
+}
+
+impl<T: JsonSchema> Describe for LargeJson<T> {
     fn add_to(description: &mut OperationBuilder<'_>) {
         description.add_json::<T>("200", "Success.");
     }

@@ -40,6 +40,17 @@ pub(super) struct ParameterNames {
 impl ParameterNames {
     /// Fails if the API knows a name that this route does not read in this place.
     fn refuse_known(&self, name: &String, place: &str) -> Result<(), Failure> {
+        let with_unit = format!("{name}_ms");
+        if self
+            .body
+            .as_ref()
+            .is_some_and(|body| body.contains(&with_unit))
+        {
+            let message = format!(
+                "this route does not support `{name}` in the {place}; put `{with_unit}` in the body"
+            );
+            return Err(Failure::new(Code::BadRequest, message));
+        }
         if !KNOWN.contains(name) {
             return Ok(());
         }

@@ -12,6 +12,9 @@ use axum::{
 };
 use futures_util::Stream;
 use serde::Serialize;
+use tokio::task::spawn_blocking;
+
+use super::error::{Code, Failure};
 
 /// A new object in JSON, with status 201.
 pub(super) struct Created<T>(pub(super) T);
@@ -19,6 +22,25 @@ pub(super) struct Created<T>(pub(super) T);
 impl<T: Serialize> IntoResponse for Created<T> {
     fn into_response(self) -> Response {
         (StatusCode::CREATED, Json(self.0)).into_response()
+    }
+}
+
+/// A `T` in JSON. It is encoded in a thread that may block, so that other requests continue.
+pub(super) struct LargeJson<T>(Response, PhantomData<T>);
+
+impl<T: Serialize> LargeJson<T> {
+    pub(super) async fn encode(
+        build: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<Self, Failure> {
+        let encoded = spawn_blocking(|| Json(build()).into_response()).await;
+        let response = encoded.map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+        Ok(Self(response, PhantomData))
+    }
+}
+
+impl<T> IntoResponse for LargeJson<T> {
+    fn into_response(self) -> Response {
+        self.0
     }
 }
 

@@ -120,7 +120,7 @@ impl FromRef<Api> for Controller {
 pub(super) type JsonResult<T> = Result<Json<T>, Failure>;
 
 impl Api {
-    fn new(
+    pub(super) fn new(
         controller: Controller,
         tls: Tls,
         dns: Option<SocketAddr>,
@@ -336,7 +336,10 @@ async fn show_token(api: &Api, rotate: bool) -> JsonResult<Token> {
     Ok(Json(Token { token }))
 }
 
-async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResult<Left> {
+pub(super) async fn leave(
+    State(api): State<Api>,
+    Body(requested): Body<Leave>,
+) -> JsonResult<Left> {
     let attempt = api.controller.trust.removal.begin_leave().await;
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
@@ -382,7 +385,7 @@ async fn addresses(State(api): State<Api>) -> JsonResult<Vec<Pool>> {
     Ok(Json(api.controller.networks.ipam().await?))
 }
 
-async fn measure(State(api): State<Api>) -> Result<Exposition, Failure> {
+pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failure> {
     let pools = api.controller.networks.ipam().await?;
     let text = metrics::render(
         &api.show_status().await?,

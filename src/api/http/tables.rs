@@ -1,21 +1,22 @@
 //! Routes for table entries: reads, writes, watches, and the wait for their replication.
 
-use std::time::Duration;
+use std::{num::NonZeroUsize, time::Duration};
 
 use axum::{Json, extract::State, http::HeaderMap, response::NoContent};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_core::model::{Key, TableEntry, TableName, Value};
+use weft_controller::{KeyRange, PutOptions};
+use weft_core::model::{Key, TableName, Value};
 
 use super::{
     error::{Code, Failure},
     extract::{Body, PathParams, QueryString},
-    responses::Events,
+    responses::{Events, LargeJson},
     route_table::Routes,
     routes::{Api, JsonResult, last_seen, limit, slot},
     stream,
     types::{
-        AppliedOn, Blob, Encoding, Entry, KeyQuery, PutEntry, PutMode, Table, WaitQuery,
+        AppliedOn, Blob, Encoding, Entry, KeyQuery, PutEntries, PutMode, Table, WaitQuery,
         WatchEvent, WatchQuery,
     },
     views,
@@ -27,11 +28,15 @@ const ENTRY: &str = "/networks/{network}/tables/{table}/entries";
 const WAIT_DEFAULT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize, JsonSchema)]
-struct PrefixQuery {
+struct ListQuery {
     /// Only keys with this prefix.
     #[serde(default)]
     prefix: String,
-    /// Encoding of the prefix.
+    /// Only keys that are greater. Pass the last key of a page to get the next one.
+    after: Option<String>,
+    /// Maximum number of entries. A page with fewer is the last one.
+    limit: Option<NonZeroUsize>,
+    /// Encoding of `prefix` and `after`.
     #[serde(default)]
     encoding: Encoding,
 }
@@ -43,6 +48,22 @@ struct PutQuery {
     /// Condition for the write, in addition to that of the body.
     #[serde(default)]
     mode: PutMode,
+}
+
+/// `PUT …/entries?key=`: the value to write.
+// The released `PutEntry` cannot get further fields.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename = "PutEntry")]
+struct PutBody {
+    /// The value.
+    value: Blob,
+    /// Condition for the write.
+    #[serde(default)]
+    mode: PutMode,
+    /// Remove the entry unless it is written again within this many milliseconds.
+    ttl_ms: Option<u64>,
+    /// Remove the entry when this endpoint leaves: the name or id of one that has joined on this node.
+    endpoint: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -67,6 +88,7 @@ pub(super) fn routes() -> Routes {
         )
         .get(ENTRY, entry_get, "Get entry")
         .put(ENTRY, entry_put, "Put entry")
+        .post(ENTRY, entries_put, "Put entries")
         .delete(ENTRY, entry_remove, "Remove entry")
 }
 
@@ -116,12 +138,20 @@ async fn tables(
 async fn entries(
     State(api): State<Api>,
     PathParams((network, table)): PathParams<(String, TableName)>,
-    QueryString(query): QueryString<PrefixQuery>,
-) -> JsonResult<Vec<Entry>> {
-    let prefix = bytes(&query.prefix, query.encoding)?;
-    let mut entries = api.controller.tables.entries(&network, table).await?;
-    entries.retain(|entry| entry.key.as_bytes().starts_with(&prefix.0));
-    Ok(Json(entries.into_iter().map(views::entry).collect()))
+    QueryString(query): QueryString<ListQuery>,
+) -> Result<LargeJson<Vec<Entry>>, Failure> {
+    let after = bytes(&query.after.unwrap_or_default(), query.encoding)?.0;
+    let range = KeyRange {
+        prefix: bytes(&query.prefix, query.encoding)?.0.to_vec(),
+        after: (!after.is_empty()).then(|| Key::new(after)).transpose()?,
+        limit: query.limit.map(NonZeroUsize::get),
+    };
+    let entries = api
+        .controller
+        .tables
+        .entries_in(&network, table, range)
+        .await?;
+    LargeJson::encode(|| entries.into_iter().map(views::entry).collect()).await
 }
 
 async fn entry_get(
@@ -141,7 +171,7 @@ async fn entry_put(
     State(api): State<Api>,
     PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<PutQuery>,
-    Body(requested): Body<PutEntry>,
+    Body(requested): Body<PutBody>,
 ) -> Result<NoContent, Failure> {
     let mode = match (query.mode, requested.mode) {
         (PutMode::Upsert, mode) | (mode, PutMode::Upsert) => mode,
@@ -151,12 +181,34 @@ async fn entry_put(
             return Err(Failure::new(Code::BadRequest, message));
         }
     };
-    let entry = TableEntry {
-        table,
-        key: key(&query.key)?,
-        value: Value::new(requested.value.0)?,
+    let key = bytes(&query.key.key, query.key.encoding)?;
+    let one = PutEntries {
+        mode,
+        ttl_ms: requested.ttl_ms,
+        endpoint: requested.endpoint,
+        ..PutEntries::new([(key, requested.value)])
     };
-    api.controller.tables.put(&network, entry, mode).await?;
+    entries_put(State(api), PathParams((network, table)), Body(one)).await
+}
+
+async fn entries_put(
+    State(api): State<Api>,
+    PathParams((network, table)): PathParams<(String, TableName)>,
+    Body(requested): Body<PutEntries>,
+) -> Result<NoContent, Failure> {
+    let mut entries = Vec::new();
+    for entry in requested.entries {
+        entries.push((Key::new(entry.key.0)?, Value::new(entry.value.0)?));
+    }
+    let options = PutOptions {
+        mode: requested.mode,
+        ttl: requested.ttl_ms.map(Duration::from_millis),
+        endpoint: requested.endpoint,
+    };
+    api.controller
+        .tables
+        .put_all(&network, table, entries, options)
+        .await?;
     Ok(NoContent)
 }
 

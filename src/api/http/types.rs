@@ -282,6 +282,48 @@ pub struct PutEntry {
     pub mode: PutMode,
 }
 
+/// `POST …/entries`: entries of one table, of which all or none are written.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PutEntries {
+    /// At most 1,000. Of several values for a key, the last one counts.
+    pub entries: Vec<KeyValue>,
+    /// Condition for each key.
+    #[serde(default)]
+    pub mode: PutMode,
+    /// Remove each entry unless it is written again within this many milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// Remove the entries when this endpoint leaves: the name or id of one that has joined on this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+}
+
+impl PutEntries {
+    /// Creates a request for permanent entries, from keys and values.
+    pub fn new(entries: impl IntoIterator<Item = (Blob, Blob)>) -> Self {
+        let entries = entries
+            .into_iter()
+            .map(|(key, value)| KeyValue { key, value });
+        Self {
+            entries: entries.collect(),
+            ..Self::default()
+        }
+    }
+}
+
+/// An entry to write.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct KeyValue {
+    /// The key.
+    pub key: Blob,
+    /// The value.
+    pub value: Blob,
+}
+
 /// Encoding of a key or prefix in a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub enum Encoding {

@@ -1,6 +1,9 @@
 //! Arguments of `weft table`.
 
+use std::{num::NonZeroUsize, time::Duration};
+
 use clap::Subcommand;
+use weft_core::model::parse_duration;
 
 use super::wait::WaitArgs;
 
@@ -11,12 +14,25 @@ pub(crate) enum TableCommand {
     #[command(after_help = "\
 Examples:
   weft table ls app
-  weft table ls app services")]
+  weft table ls app services
+  weft table ls app services --prefix web- --limit 100 --after web-0099")]
     Ls {
         /// Name or id of the network
         network: String,
         /// Name of the table
         table: Option<String>,
+        /// Only keys with this prefix
+        #[arg(long, value_name = "TEXT", requires = "table")]
+        prefix: Option<String>,
+        /// Only keys after this one, such as the last key of the previous page
+        #[arg(long, value_name = "KEY", requires = "table")]
+        after: Option<String>,
+        /// Only the first N entries
+        #[arg(long, value_name = "N", requires = "table")]
+        limit: Option<NonZeroUsize>,
+        /// The values of --prefix and --after are encoded in base64
+        #[arg(long, requires = "table")]
+        base64: bool,
     },
     /// Write the value of an entry to standard output, unchanged
     #[command(after_help = "\
@@ -28,6 +44,8 @@ Examples:
     #[command(after_help = "\
 Examples:
   weft table put app services web 10.0.0.7:80
+  weft table put app services web 10.0.0.7:80 --endpoint web
+  weft table put app workers w1 idle --ttl 10s
   weft table put app certs web - < cert.pem
   weft table put app blobs AAEC /wA= --base64
   weft table put app services web 10.0.0.7:80 --wait --min-nodes 2")]
@@ -42,6 +60,12 @@ Examples:
         /// Fail unless the key exists
         #[arg(long)]
         update: bool,
+        /// Remove the entry unless it is written again within this time: 500ms, 10s, 2h
+        #[arg(long, value_name = "TIME", value_parser = ttl)]
+        ttl: Option<Duration>,
+        /// Remove the entry when this endpoint or container of this node leaves the network
+        #[arg(long, value_name = "NAME")]
+        endpoint: Option<String>,
         #[command(flatten)]
         wait: ReplicationArgs,
     },
@@ -102,4 +126,8 @@ pub(crate) struct ReplicationArgs {
     /// With --wait: exit 6 unless at least N other nodes confirm the change
     #[arg(long, value_name = "N", default_value_t = 0, requires = "wait")]
     pub(crate) min_nodes: usize,
+}
+
+fn ttl(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text).ok_or("expected a number with ms, s, m, h or d, for example 10s")
 }

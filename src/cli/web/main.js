@@ -2,12 +2,15 @@
 
 import { Cluster } from "./cluster.js";
 import { endpoint, node, service, trace } from "./details.js";
+import { loadTables, tables } from "./tables.js";
 import { denied, events, faults, networks, nodes, problems } from "./views.js";
 
 /** Minimum time between two drawings after changes, in milliseconds. */
 const DRAW_EVERY = 100;
+/** Interval at which a shown table is loaded again, in milliseconds. */
+const TABLES_EVERY = 2000;
 /** @type {Map<string, (cluster: Cluster, path: string[]) => HTMLElement[]>} */
-const VIEWS = new Map(Object.entries({ problems, nodes, denied, events, node, service, endpoint, trace }));
+const VIEWS = new Map(Object.entries({ problems, nodes, denied, events, node, service, endpoint, trace, tables }));
 VIEWS.set("networks", (cluster) => networks(cluster, byId("search").value));
 /** The fields of the form for a trace. */
 const TRACE_FIELDS = ["source", "destination", "port"];
@@ -15,6 +18,10 @@ const TRACE_FIELDS = ["source", "destination", "port"];
 const byId = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
 const cluster = new Cluster("", changed);
 let isDrawDue = false;
+const refreshTables = cluster.throttled("tables", DRAW_EVERY, async () => {
+    const [name, ...path] = currentPath();
+    if (name === "tables") await loadTables(cluster, path);
+});
 
 function changed() {
     if (isDrawDue) return;
@@ -61,6 +68,7 @@ function navigate() {
     }
     cluster.token = sessionStorage.getItem("token") || "";
     const [name, source] = currentPath();
+    if (name === "tables") refreshTables();
     if (name === "denied") cluster.loadDenials();
     if (name === "trace" && source) TRACE_FIELDS.forEach((field) => (byId(field).value = field === "source" ? source : ""));
     draw();
@@ -80,5 +88,8 @@ byId("tracer").addEventListener("submit", (event) => {
     const values = TRACE_FIELDS.map((field) => [field, byId(field).value.trim()]);
     cluster.runTrace(new URLSearchParams(values.filter(([, value]) => value !== "")));
 });
+setInterval(() => {
+    if (!document.hidden && currentPath()[0] === "tables") refreshTables();
+}, TABLES_EVERY);
 navigate();
 cluster.run();

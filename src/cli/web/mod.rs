@@ -1,7 +1,7 @@
 //! `weft web`: a read-only page of the cluster. The server is a client of the control socket, so the daemon has no further listener.
 //!
-//! **Invariant:** only requests with the token and a loopback `Host` reach the daemon, and only for the routes in [`ROUTES`]. Other
-//! `GET` routes return secrets, such as the join token.
+//! **Invariant:** only requests with the token and a loopback `Host` reach the daemon, and only for the routes in [`ROUTES`] and
+//! the lists of tables. Other `GET` routes return secrets, such as the join token.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -24,12 +24,13 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use weft_api::{client::Client, http::TcpServer};
+use weft_core::model::Name;
 use weft_daemon::config::read_text;
 use weft_transport::clock;
 
 use super::{args::WebArgs, error::CliError, output::Output};
 
-/// The only route that keeps its query.
+/// The only one of [`ROUTES`] that keeps its query.
 const TRACE: &str = "/v1/trace";
 /// The routes that are passed on.
 const ROUTES: [&str; 11] = [
@@ -46,7 +47,8 @@ const ROUTES: [&str; 11] = [
     "/v1/watch/cluster",
 ];
 /// The files of the page, which contain no data: path, type and content.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
+    ("/tables.js", "text/javascript", include_str!("tables.js")),
     ("/details.js", "text/javascript", include_str!("details.js")),
     ("/", "text/html; charset=utf-8", include_str!("index.html")),
     ("/style.css", "text/css", include_str!("style.css")),
@@ -189,8 +191,12 @@ impl WebServer {
                 "open the address that `weft web` has printed, with its token",
             ));
         }
-        let route = ROUTES.into_iter().find(|route| *route == path);
-        let query = request.uri().query().filter(|_| path == TRACE);
+        let is_of_tables = is_table_route(path);
+        let route = (is_of_tables || ROUTES.contains(&path)).then_some(path);
+        let query = request
+            .uri()
+            .query()
+            .filter(|_| is_of_tables || path == TRACE);
         route
             .map(|route| query.map_or_else(|| route.to_owned(), |query| format!("{route}?{query}")))
             .map(Requested::Route)
@@ -217,6 +223,16 @@ impl WebServer {
             Body::from_stream(parts),
         )
             .into_response()
+    }
+}
+
+/// Returns whether a path lists the tables of a network, or the entries of one.
+fn is_table_route(path: &str) -> bool {
+    let is_name = |text| Name::new(text).is_ok();
+    match Vec::from_iter(path.split('/'))[..] {
+        ["", "v1", "networks", network, "tables"] => is_name(network),
+        ["", "v1", "networks", network, "tables", table] => is_name(network) && is_name(table),
+        _ => false,
     }
 }
 

@@ -77,7 +77,7 @@ export function networks(cluster, search) {
             return [path ? link(cells[0], ...path) : cells[0], ...cells.slice(1)];
         })];
     };
-    const ofNetworks = [...cluster.networks.values()].map((it) => ({ cells: [
+    const ofNetworks = [...cluster.networks.values()].map((it) => ({ path: ["tables", it.name], cells: [
         it.name,
         it.driver,
         it.subnets.map((subnet) => subnet.prefix).join(" "),

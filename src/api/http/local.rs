@@ -1,0 +1,41 @@
+//! The handlers that an embedded node calls directly, without a socket.
+
+use axum::extract::State;
+use tokio_util::sync::CancellationToken;
+use weft_controller::Controller;
+use weft_transport::streams::Tls;
+
+use super::{
+    extract::Body,
+    routes::{self, Api},
+    types::{Failure, Leave, Status},
+};
+
+/// The API of a node in this process. Clones are cheap.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct LocalApi(Api);
+
+impl LocalApi {
+    pub fn new(controller: Controller, tls: Tls) -> Self {
+        Self(Api::new(controller, tls, None, CancellationToken::new()))
+    }
+
+    pub fn controller(&self) -> &Controller {
+        &self.0.controller
+    }
+
+    pub async fn status(&self) -> Result<Status, Failure> {
+        self.0.show_status().await
+    }
+
+    pub async fn metrics(self) -> Result<String, Failure> {
+        Ok(routes::measure(State(self.0)).await?.0)
+    }
+
+    pub async fn leave(self, force: bool) -> Result<(), Failure> {
+        routes::leave(State(self.0), Body(Leave { force }))
+            .await
+            .map(drop)
+    }
+}
