@@ -157,16 +157,20 @@ async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
 #[ignore = "needs user namespaces"]
 async fn each_defect_of_endpoints_violates_its_check() -> anyhow::Result<()> {
     let cases = [
-        ("keep-left-entries", "0s", &["endpoints", "names"][..]),
+        (
+            "keep-left-entries",
+            "0s",
+            &["endpoints", "names", "endpoint_entries"][..],
+        ),
         (
             "skip-deletions,keep-forwarding-entries",
             "3s",
             &["kernels", "subscribers"],
         ),
         (
-            "skip-failures,log-error,ignore-min-nodes",
+            "skip-failures,log-error,ignore-min-nodes,skip-expiry",
             "20s",
-            &["failures", "logs", "replication_on_demand"],
+            &["failures", "logs", "replication_on_demand", "expiry"],
         ),
     ];
     for (defects, length, checks) in cases {

@@ -269,15 +269,24 @@ async fn set_joined(
         slot.client.endpoint_leave(network, &name).await?;
         return Ok(());
     }
+    create_and_join(slot, network, &name).await
+}
+
+/// Joins an endpoint, which may exist.
+pub(super) async fn create_and_join(
+    slot: &NodeSlot,
+    network: &str,
+    name: &str,
+) -> anyhow::Result<()> {
     match slot
         .client
-        .endpoint_create(network, &CreateEndpoint::new(Name::new(&name)?))
+        .endpoint_create(network, &CreateEndpoint::new(Name::new(name)?))
         .await
     {
         Err(ClientError::Refused(failure)) if failure.code == Code::EndpointExists => {}
         created => drop(created?),
     }
-    slot.client.endpoint_join(network, &name).await?;
+    slot.client.endpoint_join(network, name).await?;
     Ok(())
 }
 

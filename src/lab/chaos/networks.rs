@@ -28,31 +28,37 @@ pub(super) const REQUEST: &str = "chaos.request";
 pub(super) const MAIN: &str = "chaos";
 /// The network of the table driver.
 pub(super) const OF_DRIVER: &str = "chaos-driver";
+/// The network of entries with a lifetime. Its driver is `null`, so its endpoints do not change the kernels during their check.
+pub(super) const OF_LIFETIMES: &str = "chaos-lifetimes";
 /// A network with enough addresses for the endpoints of all clients.
 pub(super) const WIDE: &str = "chaos-wide";
 /// The service in [`MAIN`].
 pub(super) const SERVICE: &str = "chaos-service";
 pub(super) const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 31, 250);
 /// The permanent networks, in addresses that are reserved for tests (RFC 2544). Nodes compete for the addresses of the last one.
-const PERMANENT: [(&str, &str); 4] = [
-    (MAIN, "198.19.0.0/19"),
-    (OF_DRIVER, "198.19.96.0/19"),
-    (WIDE, "198.19.32.0/19"),
-    ("chaos-narrow", "198.19.64.0/27"),
+const PERMANENT: [(&str, &str, Option<&str>); 5] = [
+    (MAIN, "overlay", Some("198.19.0.0/19")),
+    (OF_DRIVER, DRIVER, Some("198.19.96.0/19")),
+    (OF_LIFETIMES, "null", None),
+    (WIDE, "overlay", Some("198.19.32.0/19")),
+    ("chaos-narrow", "overlay", Some("198.19.64.0/27")),
 ];
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Creates the permanent networks, and returns those for the endpoints of clients when all nodes have them.
 pub(super) async fn create(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
     let mut networks = Vec::new();
-    for (name, prefix) in PERMANENT {
-        let subnet = CreateSubnet {
-            prefix: Some(Prefix(prefix.parse()?)),
-            ..CreateSubnet::default()
-        };
+    for (name, driver, prefix) in PERMANENT {
+        let subnet = prefix
+            .map(str::parse)
+            .transpose()?
+            .map(|prefix| CreateSubnet {
+                prefix: Some(Prefix(prefix)),
+                ..CreateSubnet::default()
+            });
         let requested = CreateNetwork {
-            driver: Name::new(if name == OF_DRIVER { DRIVER } else { "overlay" })?,
-            subnets: vec![subnet],
+            driver: Name::new(driver)?,
+            subnets: Vec::from_iter(subnet),
             options: BTreeMap::from([(REQUEST.to_owned(), "permanent".to_owned())]),
             ..CreateNetwork::overlay(Name::new(name)?)
         };
@@ -82,7 +88,7 @@ pub(super) async fn create(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
         );
     }
     for slot in slots {
-        for (name, _) in PERMANENT {
+        for (name, ..) in PERMANENT {
             let synced = until(RECOVERED_WITHIN, async || {
                 let synced = slot
                     .client
@@ -94,7 +100,7 @@ pub(super) async fn create(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
                 .with_context(|| format!("{} lacks the network {name}", slot.name))?;
         }
     }
-    Ok(networks.split_off(2))
+    Ok(networks.split_off(3))
 }
 
 /// Creates the service, when each node has an endpoint. Returns the reason if their kernel or their containers do not allow services.

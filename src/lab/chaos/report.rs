@@ -140,6 +140,8 @@ pub(super) enum ChaosCheck {
     CompleteReads,
     CompleteWatches,
     ReplicationOnDemand,
+    Expiry,
+    EndpointEntries,
     Allocations,
     Endpoints,
     Failures,
@@ -276,6 +278,20 @@ impl ChaosReport {
                 ),
             ),
             (
+                ChaosCheck::Expiry,
+                format!(
+                    "entries end with their TTL, and not before ({} entries)",
+                    judged.expiring_entries
+                ),
+            ),
+            (
+                ChaosCheck::EndpointEntries,
+                format!(
+                    "entries end with their endpoint, and not before ({} entries)",
+                    judged.endpoint_entries
+                ),
+            ),
+            (
                 ChaosCheck::Allocations,
                 format!("no address, subnet, VNI or name is used twice{locks}"),
             ),
@@ -336,6 +352,8 @@ impl ChaosReport {
                 ChaosCheck::CompleteReads => judged.reads > 0,
                 ChaosCheck::CompleteWatches => judged.resumed_watches > 0,
                 ChaosCheck::ReplicationOnDemand => judged.demands > 0,
+                ChaosCheck::Expiry => judged.expiring_entries > 0,
+                ChaosCheck::EndpointEntries => judged.endpoint_entries > 0,
                 ChaosCheck::Service if self.service_skipped.is_some() => false,
                 ChaosCheck::Policy if self.policy_skipped.is_some() => false,
                 ChaosCheck::Service

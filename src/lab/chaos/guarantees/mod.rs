@@ -6,6 +6,7 @@
 //! | complete reads | `readers` | `complete_reads` |
 //! | complete watches | `watchers` | `complete_watches` |
 //! | replication on demand | `replicators` | `replication_on_demand` |
+//! | expiry, endpoint entries | `lifetimes` | a comparison of sets, in the same file |
 //!
 //! [`super::entries`] checks durability and convergence. Times are milliseconds since the start of the run.
 //!
@@ -15,6 +16,7 @@ mod complete_reads;
 mod complete_watches;
 mod contenders;
 mod last_write_wins;
+mod lifetimes;
 mod readers;
 mod replication_on_demand;
 mod replicators;
@@ -26,7 +28,11 @@ use serde::Serialize;
 use weft_api::http::types::Blob;
 
 use self::{
-    contenders::Contenders, readers::Readers, replicators::Replicators, watchers::Watchers,
+    contenders::Contenders,
+    lifetimes::{LifetimeClients, LifetimeKind},
+    readers::Readers,
+    replicators::Replicators,
+    watchers::Watchers,
 };
 use super::{
     detection::MemberViews,
@@ -58,6 +64,9 @@ pub(super) struct JudgedCases {
     pub(super) demands: u64,
     /// Those of the demands that the faults made impossible.
     pub(super) impossible_demands: u64,
+    /// Entries that had to vanish or to stay.
+    pub(super) expiring_entries: u64,
+    pub(super) endpoint_entries: u64,
 }
 
 pub(super) struct GuaranteeClients {
@@ -65,6 +74,8 @@ pub(super) struct GuaranteeClients {
     readers: Readers,
     watchers: Watchers,
     replicators: Replicators,
+    expiring: Option<LifetimeClients>,
+    of_endpoints: Option<LifetimeClients>,
 }
 
 impl GuaranteeClients {
@@ -80,6 +91,8 @@ impl GuaranteeClients {
             readers: Readers::new(slots, recorder),
             watchers: Watchers::start(slots, seed)?,
             replicators: Replicators::start(slots, recorder, seed),
+            expiring: LifetimeClients::start(LifetimeKind::Ttl, slots).await,
+            of_endpoints: LifetimeClients::start(LifetimeKind::Endpoint, slots).await,
         };
         clients.prepare_round(RECOVERED_WITHIN).await?;
         Ok(clients)
@@ -107,6 +120,16 @@ impl GuaranteeClients {
             has_nat: !report.nat.is_empty(),
         };
         let of_reads = complete_reads::check(&reads.reads, &disturbances, &report.nodes, judged);
+        if let Some((expiring, of_endpoints)) =
+            self.expiring.as_ref().zip(self.of_endpoints.as_ref())
+        {
+            let (expiring, of_endpoints) = tokio::join!(
+                expiring.check(round, &mut judged.expiring_entries, limit),
+                of_endpoints.check(round, &mut judged.endpoint_entries, limit),
+            );
+            report.add_result(ChaosCheck::Expiry, expiring);
+            report.add_result(ChaosCheck::EndpointEntries, of_endpoints);
+        }
         report.add_result(ChaosCheck::LastWriteWins, of_winners);
         report.add_result(ChaosCheck::CompleteReads, of_reads);
         report.add_result(ChaosCheck::CompleteWatches, of_watches);
@@ -119,6 +142,9 @@ impl GuaranteeClients {
 
     async fn prepare_round(&mut self, limit: Duration) -> anyhow::Result<()> {
         self.contenders.add_keys().await;
+        for clients in self.expiring.iter().chain(&self.of_endpoints) {
+            clients.begin_round(limit).await?;
+        }
         self.readers.begin_round(limit).await
     }
 }
