@@ -1,6 +1,36 @@
 //! Weft is a gossip cluster with a replicated network database, and on that a network for containers on several hosts. It needs
 //! no Swarm, Kubernetes or external key-value store.
 //!
+//! ```no_run
+//! use weft::node::{Change, Error, Node};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Error> {
+//!     let mut builder = Node::builder().listen("127.0.0.1:0");
+//!     if let [_, seed, token] = &Vec::from_iter(std::env::args())[..] {
+//!         builder = builder.join(seed, token);
+//!     }
+//!     let node = builder.start().await?;
+//!     println!("join with: {} {}", node.address(), node.token().await?);
+//!
+//!     let workers = node.network("app").await?.table("workers")?;
+//!     workers.put(node.name(), "idle").await?;
+//!     let mut changes = workers.watch();
+//!     while let Some(change) = changes.next().await {
+//!         match change {
+//!             Change::Put(entry) => println!("+ {entry}"),
+//!             Change::Removed(entry) => println!("- {entry}"),
+//!             Change::Synced => println!("the list is complete"),
+//!         }
+//!     }
+//!     node.stop().await
+//! }
+//! ```
+//!
+//! A program that needs only [`node`] depends on the package `weft-node`, and then compiles neither the command line nor the lab.
+//!
+//! # The daemon
+//!
 //! Every host runs one program, `weft`. The hosts find each other by SWIM gossip. A replicated network database distributes
 //! their endpoints, and network drivers subscribe to its tables. Entries are tied to their endpoint: they are removed on all
 //! nodes when it leaves or its node fails. A leader elected by Raft allocates VXLAN ids, subnets and address blocks.
@@ -50,6 +80,7 @@
 //! | [`api`] | HTTP API and its client |
 //! | [`containers`] | Docker (plugin protocols, networks and names of the engine), CNI and Podman |
 //! | [`daemon`] | start and stop of the daemon, and its settings ([`config`]) |
+//! | [`node`] | a node inside another program: a front of the daemon |
 //! | `output` | text, tables and JSON on the terminal |
 //! | `lab` | local clusters, demo, chaos tests, benchmarks, and their reports ([`report`]) |
 //! | [`cli`] | arguments of all commands, and the commands that are not in `lab` |
@@ -100,6 +131,7 @@
 //! - **Carry**: a node carries a network if it keeps a replica of its entries: the cluster scope, and each network that it is
 //!   attached to.
 //! - **Cluster scope**: tables that every node has: attachments, certificates, and the decisions of Raft.
+//! - **Ephemeral**: a node without a data directory. It never returns, so the cluster removes it when it stays down.
 //! - **Floor**: position in a log up to which tombstones have been removed. A replica below it needs a snapshot.
 //! - **Generation**: the logs that a node writes during one boot. Entries of earlier generations are hidden.
 //! - **Network database** (netdb): the replicated tables of all networks. Each entry has one owner, the node that wrote it.
@@ -227,6 +259,14 @@ pub mod driver {
         Registry, RegistryError, RegistryKind, Remote, RemoteIpam, Route, SOURCE_DEADLINE,
         SandboxPlace, Scope, SourceError, SourceLookup, Spaces, TableEvent, TableInterest,
         TunnelRequest, Veto, Why, bridge_options, pick_pool,
+    };
+}
+
+/// Membership and replicated tables in your own program.
+pub mod node {
+    pub use weft_node::{
+        Change, Endpoint, Entry, Error, ErrorKind, Member, MemberState, Network, NetworkOptions,
+        Node, NodeBuilder, NodeId, Table, Watch,
     };
 }
 

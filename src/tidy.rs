@@ -15,7 +15,7 @@ const CONTROLLER_MODULES: &str = "error view context cluster feature members tru
     restores services policy drivers bench status diagnosis decode Controller operations leave stream_handlers run tests";
 
 /// Entries of the top level, apart from dotfiles and the files that `.gitignore` names.
-const TOP_LEVEL: [&str; 12] = [
+const TOP_LEVEL: [&str; 13] = [
     "CHANGELOG.md",
     "Cargo.lock",
     "Cargo.toml",
@@ -26,6 +26,7 @@ const TOP_LEVEL: [&str; 12] = [
     "cluster-tests",
     "docker-compose.yml",
     "docs",
+    "examples",
     "packaging",
     "src",
 ];
@@ -70,7 +71,10 @@ fn each_folder_of_src_is_a_package_of_the_map() {
 #[test]
 fn files_begin_with_their_purpose() {
     let mut faults = Vec::new();
-    for path in ["src", "cluster-tests", "benches"].map(rust_files).concat() {
+    for path in ["src", "cluster-tests", "benches", "examples"]
+        .map(rust_files)
+        .concat()
+    {
         let text = fs::read_to_string(&path).unwrap();
         if !text.starts_with("//!") {
             faults.push(format!("{}: no module documentation", path.display()));
@@ -111,6 +115,21 @@ fn source_files_that_the_documentation_names_exist() {
     }
     assert_eq!(missing, [""; 0]);
     assert!(count > 0, "the architecture page names files");
+}
+
+#[test]
+fn readme_and_crates_show_the_example_that_the_gate_runs() {
+    let read = |path| fs::read_to_string(root().join(path)).unwrap();
+    let file = read("examples/workers.rs");
+    let (_header, example) = file.split_once("\n\n").unwrap();
+
+    for page in ["README.md", "src/lib.rs", "src/node/lib.rs"] {
+        let text = read(page)
+            .replace("//! ", "")
+            .replace("//!", "")
+            .replace("weft::node", "weft_node");
+        assert!(text.contains(example), "{page}");
+    }
 }
 
 fn check_order(package: &str, order: &str) {

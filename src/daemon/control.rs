@@ -39,13 +39,10 @@ impl StartProgress {
         log
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn step(&self) -> String {
         let (step, log) = self.0.borrow().clone();
         let failure = log.last().map(|failure| format!(": {failure}"));
-        format!(
-            "the node is starting: {step}{}",
-            failure.unwrap_or_default()
-        )
+        format!("{step}{}", failure.unwrap_or_default())
     }
 }
 
@@ -105,7 +102,11 @@ async fn answer(
     };
     let up = async { routes.wait_for(Option::is_some).await.ok()?.clone() };
     let Ok(Some(routes)) = timeout(limit, up).await else {
-        return Failure::new(Code::NotReady, progress.describe()).into_response();
+        return Failure::new(
+            Code::NotReady,
+            format!("the node is starting: {}", progress.step()),
+        )
+        .into_response();
     };
     let Ok(response) = TowerToHyperService::new(routes).call(request).await;
     response

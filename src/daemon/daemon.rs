@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_api::http::{
-    self,
+    self, LocalApi,
     types::{Code, Failure},
 };
 use weft_containers::docker::{
@@ -31,9 +31,8 @@ use weft_containers::docker::{
 use weft_controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams};
 use weft_core::{
     membership::MemberStatus,
-    model::{Boot, Hlc},
+    model::{Boot, Generation, Hlc},
     netdb, node,
-    services::ports::PortRanges,
     tables::NODES,
     wire::renewal::CertificateStatus,
 };
@@ -49,10 +48,10 @@ use weft_transport::{
 };
 
 use super::{
-    DaemonError, StartedNode,
+    DaemonError, StartOptions, StartedNode,
     address::{self, Advertised, monitor::AddressMonitor},
     api_tls,
-    control::StartProgress,
+    control::{ControlServer, StartProgress},
     disk_space, drivers,
     duplicate_id::{self, PendingCheck},
     entry_journal::EntryJournal,
@@ -63,10 +62,10 @@ use super::{
     node_names,
     paths::{self, PathKeeper, first_contact},
     recent_boot, recovery, stale,
-    threads::{CallDispatcher, ProtocolThread, run_on},
+    threads::{CallDispatcher, ProtocolThread, ProtocolThreads, run_on},
     token_file,
 };
-use crate::config::{Config, ContainerDns, HostDefaults, Profile, RelayMode, is_docker_expected};
+use crate::config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected};
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -117,7 +116,6 @@ pub struct Daemon {
     outdated_boot: CancellationToken,
     /// Receives the error of a check of the identity after the start.
     refused: oneshot::Receiver<DaemonError>,
-    data_dir: PathBuf,
     socket: PathBuf,
     dns: Option<SocketAddr>,
     store: Store,
@@ -133,8 +131,8 @@ pub struct Daemon {
     tasks: TaskTracker,
     stop_services: CancellationToken,
     stop_loop: CancellationToken,
-    streams_thread: ProtocolThread,
-    _gossip_thread: ProtocolThread,
+    tls: Tls,
+    threads: Arc<ProtocolThreads>,
 }
 
 impl Daemon {
@@ -146,16 +144,23 @@ impl Daemon {
         sockets: Sockets,
         listeners: Listeners,
         config: &Config,
-        publish_ports: PortRanges,
-        gossip: &netdb::GossipSettings,
-        relay: RelayMode,
+        options: StartOptions<'_>,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
         let tls = tls.map_err(anyhow::Error::from)?;
-        let thread = |name| ProtocolThread::start(name).context("cannot start a thread");
-        let (gossip_thread, streams_thread) = (thread("weft-gossip")?, thread("weft-streams")?);
-        let dialer = streams_thread.adopt(|| Dialer::new(tls.clone(), &Limits::default()));
+        let StartOptions {
+            publish_ports,
+            gossip,
+            relay,
+            threads,
+            embedding,
+        } = options;
+        // An embedded node leaves no state in the kernel, and no files next to a socket.
+        let own_socket = embedding.is_none().then_some(config.socket.as_path());
+        let dialer = threads
+            .streams
+            .adopt(|| Dialer::new(tls.clone(), &Limits::default()));
         let tasks = TaskTracker::new();
         let stop_loop = CancellationToken::new();
         let clock = Clock::start();
@@ -171,7 +176,7 @@ impl Daemon {
         let has_others = others
             .clone()
             .any(|other| other.state != MemberStatus::Left);
-        let earlier = paths::earlier_plan(config, &remembered);
+        let earlier = paths::earlier_plan(own_socket, store.directory(), &remembered);
         dialer.set_routes(&earlier);
         let others = others.map(|other| {
             let known = earlier.known_addresses.get(&other.identity.node);
@@ -195,23 +200,22 @@ impl Daemon {
             drivers::clear_if_removed(config, &error, listeners.docker).await;
             return Err(error);
         }
-        let unchecked = PendingCheck::begin(&dialer, &advertised, &config.data_dir, is_settled);
+        let unchecked = PendingCheck::begin(&dialer, &advertised, store.directory(), is_settled);
+        let boot_file = own_socket.or(store.directory().map(|_| store.path()));
+        let (generation, boot) = count_start(&store, known_boot, boot_file, progress).await?;
         let node = node_config(
             (&member, advertised.address),
             &tls,
-            &store,
-            known_boot,
+            generation,
+            boot,
             config,
-            gossip,
-            progress,
-        )
-        .await?;
-        let boot = node.boot;
+            &gossip,
+        );
         if store.is_copy()? {
             recovery::recover_only_voter(&store, member.identity.node, Hlc::default())?;
         }
         store.mark_as_original()?;
-        let started = gossip_thread.adopt(|| {
+        let started = threads.gossip.adopt(|| {
             let udp = UdpSocket::from_std(sockets.udp.into_std()?)?;
             anyhow::Ok(runtime::start(
                 node,
@@ -226,7 +230,9 @@ impl Daemon {
         direct.map_err(anyhow::Error::from)?;
         let held = handle.hold_until_ready().await;
         held.map_err(anyhow::Error::from)?;
-        let tcp = streams_thread.adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
+        let tcp = threads
+            .streams
+            .adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
         let tcp = tcp.map_err(anyhow::Error::from)?;
         if is_new && remembered.is_empty() {
             handle.mark_founded().await.map_err(anyhow::Error::from)?;
@@ -235,7 +241,7 @@ impl Daemon {
         let streams = RaftStreams::new(handle.clone(), dialer.clone());
         let removed = streams.removed();
         let (raft, cluster_log) = start_raft(
-            &streams_thread,
+            &threads.streams,
             &member,
             &store,
             streams,
@@ -243,12 +249,19 @@ impl Daemon {
         )
         .await?;
         progress.begin("preparing the data plane");
-        let overlay =
-            Arc::new(drivers::overlay(config, &store, member.identity.node, &advertised).await?);
+        let overlay = Arc::new(match embedding {
+            Some(_) => drivers::overlay_in_memory(advertised.address, Vec::new()),
+            None => drivers::overlay(config, &store, member.identity.node, &advertised).await?,
+        });
         let paths = PathKeeper::start(config, relay, &advertised, earlier, &handle, &overlay);
         let paths = paths.await.map_err(anyhow::Error::from)?;
-        let own = config.plugin_dir.as_deref();
-        let plugins = drivers::plugins(&HostDefaults::here(), own, config.docker.as_ref());
+        let registry = if let Some(embedding) = embedding {
+            embedding.registry(overlay.clone())?
+        } else {
+            let own = config.plugin_dir.as_deref();
+            let plugins = drivers::plugins(&HostDefaults::here(), own, config.docker.as_ref());
+            drivers::registry(overlay.clone(), plugins)
+        };
         let controller = Controller::new(Dependencies {
             node: member.identity.node,
             name: member.identity.name.clone(),
@@ -258,7 +271,7 @@ impl Daemon {
             handle: handle.clone(),
             raft: raft.clone(),
             store: store.clone(),
-            registry: Arc::new(drivers::registry(overlay.clone(), plugins)),
+            registry: Arc::new(registry),
             dialer: dialer.clone(),
             tls: tls.clone(),
             lifetimes: lifetimes(config),
@@ -272,7 +285,7 @@ impl Daemon {
             .docker
             .iter()
             .map(|docker| docker.unix_server.path());
-        let sockets_of_runtimes = plugin.chain([listeners.control.path()]);
+        let sockets_of_runtimes = plugin.chain(listeners.control.as_ref().map(ControlServer::path));
         controller.set_socket_files(sockets_of_runtimes.map(Path::to_owned).collect());
         let policy = listeners.port_policy(publish_ports, sockets.addr, config.wireguard_port);
         controller.services.set_port_policy(policy);
@@ -307,8 +320,7 @@ impl Daemon {
             moved,
             outdated_boot: CancellationToken::new(),
             refused,
-            data_dir: config.data_dir.clone(),
-            socket: listeners.control.path().to_owned(),
+            socket: config.socket.clone(),
             dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
             store,
             handle,
@@ -320,12 +332,15 @@ impl Daemon {
             tasks,
             stop_services: CancellationToken::new(),
             stop_loop,
-            streams_thread,
-            _gossip_thread: gossip_thread,
+            tls: tls.clone(),
+            threads,
         };
         daemon.serve_streams(tcp, tls.clone(), paths);
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
+        if embedding.is_none() {
+            daemon.spawn_tasks_of_process();
+        }
         if !is_settled {
             daemon.check_boot(dialer.clone(), boot);
         }
@@ -344,7 +359,7 @@ impl Daemon {
         let streams = serve.clone()(listener)
             .map(|()| "the stream server")
             .boxed();
-        let thread = self.streams_thread.handle().clone();
+        let thread = self.threads.streams.handle().clone();
         self.services.spawn_on(streams, &thread);
         if let Some(paths) = paths {
             let tasks = self.tasks.clone();
@@ -374,8 +389,9 @@ impl Daemon {
             let served = server.serve_tls(routes.clone(), handshake, stop.clone());
             self.serve("the control API on TCP", served);
         }
-        let served = listeners.control.serve(routes, stop.clone());
-        self.serve("the control API", served);
+        if let Some(control) = listeners.control {
+            self.serve("the control API", control.serve(routes, stop.clone()));
+        }
         if let Some(PluginListener {
             unix_server,
             engine,
@@ -502,19 +518,12 @@ impl Daemon {
             .clone()
             .follow_rejections(removed);
         self.spawn(refusals);
-        self.spawn(super::panics::report(self.controller.reachability.clone()));
-        self.spawn(node_names::follow(self.handle.clone()));
         let overlay = self.overlay.clone();
         self.spawn(async move { overlay.run_repairs().await });
         self.spawn(stale::send_echoes(
             self.handle.clone(),
             self.overlay.clone(),
         ));
-        self.spawn(super::clock_step::follow(super::clock_step::file(
-            &self.socket,
-        )));
-        let journal = EntryJournal::next_to(&self.socket);
-        self.spawn(journal.run(self.handle.clone(), self.member.identity.node));
         let guarded = self.controller.drivers.clone();
         self.spawn(guarded.guard_tunnels(self.overlay.shared_dataplane()));
         let exchange = self.controller.clone();
@@ -536,6 +545,21 @@ impl Daemon {
             self.store.clone(),
             self.stop_services.clone(),
         ));
+    }
+
+    /// Starts the tasks that use signals, global state or the runtime directory.
+    fn spawn_tasks_of_process(&self) {
+        self.spawn(super::panics::report(self.controller.reachability.clone()));
+        self.spawn(node_names::follow(self.handle.clone()));
+        self.spawn(super::clock_step::follow(super::clock_step::file(
+            &self.socket,
+        )));
+        let journal = EntryJournal::next_to(&self.socket);
+        self.spawn(journal.run(self.handle.clone(), self.member.identity.node));
+    }
+
+    pub(super) fn local_api(&self) -> LocalApi {
+        LocalApi::new(self.controller.clone(), self.tls.clone())
     }
 
     /// Returns the values that are printed once the node is up.
@@ -600,7 +624,7 @@ impl Daemon {
                 Ok(ExitReason::Moved(self.advertised.address.ip()))
             }
             Ok(error) = &mut self.refused, if !self.refused.is_terminated() => {
-                last_error::record(&self.data_dir, &error);
+                last_error::record(self.store.directory(), &error);
                 if matches!(&error, DaemonError::Refused(failure) if failure.code == Code::Removed) {
                     return Ok(ExitReason::Removed);
                 }
@@ -618,10 +642,10 @@ impl Daemon {
     pub async fn stop(self, ended: ExitReason) -> Result<(), DaemonError> {
         let (store, node) = (self.store.clone(), self.member.identity.node);
         if ended == ExitReason::Removed {
-            last_error::record(&self.data_dir, &known_members::removed());
+            last_error::record(self.store.directory(), &known_members::removed());
         } else if ended == ExitReason::Left {
             last_error::write(
-                &self.data_dir,
+                self.store.directory(),
                 "this node has left its cluster: `weft init` or `weft up --join` makes it a member again",
             );
         }
@@ -729,24 +753,35 @@ async fn reject_expired_certificate(
     Err(Failure::new(Code::CertificateExpired, message).into())
 }
 
-async fn node_config(
-    (member, addr): (&LocalMember, SocketAddr),
-    tls: &Tls,
+/// Returns the numbers of this start, and also stores them next to the file `beside`.
+async fn count_start(
     store: &Store,
     known_boot: Option<Boot>,
-    config: &Config,
-    gossip: &netdb::GossipSettings,
+    beside: Option<&Path>,
     progress: &StartProgress,
-) -> Result<node::NodeConfig, DaemonError> {
+) -> Result<(Generation, Boot), DaemonError> {
     let counted = store.clone();
     let now = clock::wall().0 / 1_000;
     // After a rollback of the disk, the other members may know a later start than the file and the clock.
-    let known_boot = known_boot.max(recent_boot::read(&config.socket, now));
+    let known_boot = known_boot.max(beside.and_then(|path| recent_boot::read(path, now)));
     let after_known = known_boot.map_or(0, |boot| u64::from(boot.0) + 1);
     let lowest_boot = after_known.max(now);
     let started = disk_space::wait_for(progress, move || counted.start(lowest_boot));
     let (generation, boot) = started.await?;
-    recent_boot::write(&config.socket, boot);
+    if let Some(path) = beside {
+        recent_boot::write(path, boot);
+    }
+    Ok((generation, boot))
+}
+
+fn node_config(
+    (member, addr): (&LocalMember, SocketAddr),
+    tls: &Tls,
+    generation: Generation,
+    boot: Boot,
+    config: &Config,
+    gossip: &netdb::GossipSettings,
+) -> node::NodeConfig {
     let netdb = gossip.apply(match config.profile {
         Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),
         Profile::Wan => netdb::NetDbConfig::wan(),
@@ -756,7 +791,7 @@ async fn node_config(
         mutated: super::defects::of_netdb(),
         ..netdb
     };
-    Ok(node::NodeConfig {
+    node::NodeConfig {
         cluster: member.identity.cluster,
         node: member.identity.node,
         addr,
@@ -768,7 +803,7 @@ async fn node_config(
         membership: config.membership.clone(),
         netdb,
         seed: clock::seed(),
-    })
+    }
 }
 
 /// Returns the Raft timings of a profile. Slower failure detection requires a longer uptime before a node becomes a voter. A call

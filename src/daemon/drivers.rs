@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -14,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 use weft_api::http::types::Code;
 use weft_containers::docker::{engine, plugin as docker};
 use weft_controller::{
-    BENCH_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY, reads_actions,
+    BENCH_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY,
+    reads_actions,
 };
 use weft_core::{
     model::{Name, NetworkId, NodeId, Vtep},
@@ -49,12 +51,7 @@ pub(super) async fn overlay(
     let vtep = Vtep(advertised.address.ip());
     let kernel = match kernel(config).await? {
         Ok(kernel) => kernel,
-        Err(missing) => {
-            let nothing = Arc::new(Memory::default());
-            return Ok(
-                Overlay::new(Underlay::assumed(vtep), nothing).with_missing_features(missing)
-            );
-        }
+        Err(missing) => return Ok(overlay_in_memory(advertised.address, missing)),
     };
     let guarded = kernel.start_guard(vtep).await;
     guarded.map_err(anyhow::Error::from)?;
@@ -87,6 +84,12 @@ pub(super) async fn overlay(
     let kernel: Arc<dyn Dataplane> = Arc::new(kernel);
     let overlay = Overlay::new(underlay, kernel).with_routes(source_towards);
     Ok(overlay.with_encryption(node, encryption))
+}
+
+/// Creates the overlay driver of a node that carries no packets.
+pub(super) fn overlay_in_memory(address: SocketAddr, missing: Vec<String>) -> Overlay {
+    let underlay = Underlay::assumed(Vtep(address.ip()));
+    Overlay::new(underlay, Arc::new(Memory::default())).with_missing_features(missing)
 }
 
 /// Opens the kernel data plane, or returns the missing features. The list is empty if the configuration disables it.
@@ -173,6 +176,7 @@ pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
                 PLUGIN_UPDATE_CAPABILITY,
                 PATHS_CAPABILITY,
                 POLICY_CAPABILITY,
+                EPHEMERAL_CAPABILITY,
             ]
             .map(name),
         )

@@ -160,11 +160,12 @@ impl PendingCheck {
     pub(super) fn begin(
         dialer: &Dialer,
         advertised: &Advertised,
-        data: &Path,
+        data: Option<&Path>,
         is_settled: bool,
     ) -> Option<Self> {
+        // A node without a data directory has no copy.
         let check = Self {
-            file: data.join(UNCHECKED_FILE),
+            file: data?.join(UNCHECKED_FILE),
         };
         let own = advertised.address.ip();
         let has_moved = advertised.former.is_some_and(|former| former.ip() != own)

@@ -50,7 +50,8 @@ pub async fn init_cluster(
 ) -> Result<(NodeIdentity, JoinToken), DaemonError> {
     store.clear()?;
     let mut rng = clock::entropy();
-    let (node, cluster) = (NodeId::random(&mut rng), ClusterId::random(&mut rng));
+    let node = NodeId::generate(&mut rng, store.directory().is_none());
+    let cluster = ClusterId::random(&mut rng);
     let failed = anyhow::Error::from;
     let ca = Ca::create(cluster).map_err(failed)?;
     let key = NodeKey::generate().map_err(failed)?;

@@ -15,15 +15,17 @@ pub fn read(data: &Path) -> Option<String> {
 }
 
 /// Stores an error if the next start would have it too.
-pub(super) fn record(data: &Path, error: &DaemonError) {
+pub(super) fn record(data: Option<&Path>, error: &DaemonError) {
     let lasting = [Code::Removed, Code::NameTaken, Code::CertificateExpired];
     if matches!(error, DaemonError::Refused(failure) if lasting.contains(&failure.code)) {
         write(data, &error.to_string());
     }
 }
 
-pub(super) fn write(data: &Path, reason: &str) {
-    if let Err(error) = fs::write(data.join(FILE), reason) {
+pub(super) fn write(data: Option<&Path>, reason: &str) {
+    if let Some(data) = data
+        && let Err(error) = fs::write(data.join(FILE), reason)
+    {
         tracing::debug!(%error, "cannot store why the daemon has ended");
     }
 }

@@ -13,6 +13,8 @@ mod defects;
 mod disk_space;
 mod drivers;
 mod duplicate_id;
+#[doc(hidden)]
+pub mod embedded;
 mod entry_journal;
 mod error;
 #[doc(hidden)]
@@ -35,7 +37,7 @@ mod tests;
 mod threads;
 mod token_file;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
@@ -60,8 +62,10 @@ use weft_transport::Sockets;
 
 use self::{
     control::{ControlServer, StartProgress},
+    embedded::Embedding,
     listeners::Listeners,
     member::LocalMember,
+    threads::ProtocolThreads,
 };
 use crate::config::{Config, RelayMode};
 
@@ -78,6 +82,28 @@ pub struct StartedNode<'a> {
     pub dns: Option<std::net::SocketAddr>,
 }
 
+/// What a start needs in addition to the [`Config`].
+struct StartOptions<'a> {
+    publish_ports: PortRanges,
+    gossip: GossipSettings,
+    relay: RelayMode,
+    threads: Arc<ProtocolThreads>,
+    /// `None` if the daemon has the process to itself.
+    embedding: Option<&'a Embedding>,
+}
+
+impl StartOptions<'_> {
+    fn new(threads: Arc<ProtocolThreads>) -> Self {
+        Self {
+            publish_ports: PortRanges::default(),
+            gossip: GossipSettings::default(),
+            relay: RelayMode::default(),
+            threads,
+            embedding: None,
+        }
+    }
+}
+
 /// Starts the daemon, and waits until the node is up. Returns whether the node is new.
 ///
 /// With `may_found`, a node without a cluster initialises one. A node that has left its cluster joins another one only if the user
@@ -91,27 +117,23 @@ pub async fn start(
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
-    let started = start_parts(
-        config,
+    let options = StartOptions {
         publish_ports,
-        gossip,
+        gossip: gossip.clone(),
         relay,
-        may_found,
-        is_requested,
-    )
-    .await;
+        ..StartOptions::new(ProtocolThreads::start()?)
+    };
+    let started = start_parts(config, options, may_found, is_requested).await;
     match &started {
         Ok(_) => last_error::clear(&config.data_dir),
-        Err(error) => last_error::record(&config.data_dir, error),
+        Err(error) => last_error::record(Some(&config.data_dir), error),
     }
     started
 }
 
 async fn start_parts(
     config: &Config,
-    publish_ports: PortRanges,
-    gossip: &GossipSettings,
-    relay: RelayMode,
+    options: StartOptions<'_>,
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
@@ -130,31 +152,24 @@ async fn start_parts(
     }
     let is_new = store.identity()?.is_none();
     // An occupied port or socket must be detected before any data is written.
-    let listeners = Listeners::open(config, control?).await?;
+    let listeners = Listeners::open(config, Some(control?)).await?;
     let sockets = Sockets::bind(config.listen)?;
     let member = LocalMember::find(config, &store, &sockets, may_found, &progress).await?;
     let daemon = Daemon::start(
-        member,
-        is_new,
-        store,
-        sockets,
-        listeners,
-        config,
-        publish_ports,
-        gossip,
-        relay,
-        &progress,
+        member, is_new, store, sockets, listeners, config, options, &progress,
     )
     .await?;
+    Ok((until_up(daemon, is_new && !may_found).await?, is_new))
+}
+
+/// Waits until a node has published its entries, and after a join until the members reach it.
+async fn until_up(daemon: Daemon, has_joined: bool) -> Result<Daemon, DaemonError> {
     daemon.until_ready().await?;
-    if is_new
-        && !may_found
-        && let Some(failure) = daemon.until_connected().await?
-    {
+    if has_joined && let Some(failure) = daemon.until_connected().await? {
         daemon.stop(ExitReason::Left).await?;
         return Err(failure.into());
     }
-    Ok((daemon, is_new))
+    Ok(daemon)
 }
 
 /// Raises the soft limit to the hard one. Each container needs three descriptors and each network five, and systemd allows 1,024.

@@ -27,8 +27,8 @@ pub(super) struct PluginListener {
 
 /// Listening sockets that are not served yet.
 pub(super) struct Listeners {
-    /// The control API.
-    pub(super) control: ControlServer,
+    /// The control API. An embedded node needs none.
+    pub(super) control: Option<ControlServer>,
     /// The control API on TCP.
     pub(super) api: Option<(TcpServer, TlsApi)>,
     /// The metrics server.
@@ -41,7 +41,10 @@ pub(super) struct Listeners {
 
 impl Listeners {
     /// Opens the other sockets. If one fails, the others are closed again.
-    pub(super) async fn open(config: &Config, control: ControlServer) -> Result<Self, DaemonError> {
+    pub(super) async fn open(
+        config: &Config,
+        control: Option<ControlServer>,
+    ) -> Result<Self, DaemonError> {
         let docker = match &config.docker {
             Some(docker) => plugin(docker).await?,
             None => None,

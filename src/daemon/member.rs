@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use weft_api::http::{
     paths::refusal_code,
     types::{Code, Failure},
@@ -26,7 +26,7 @@ use weft_store::{NodeIdentity, Store};
 use weft_transport::{
     RetryLog, Sockets, clock,
     host_address::is_own,
-    join::{self, Admission, JoinError, JoiningNode},
+    join::{self, Admission, JoinError, JoinRefusal, JoiningNode},
     streams::Tls,
     trust::{self, Credentials, JoinToken, NodeKey, PrivateKey},
 };
@@ -42,6 +42,8 @@ use crate::{
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
 const LOG_EVERY: Duration = Duration::from_secs(10);
+/// How long a node without a data directory waits until the members have noticed the end of its predecessor with the same name.
+const NAME_FREE_WITHIN: Duration = Duration::from_secs(15);
 /// Time limit for the lookup of a seed's name.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
 /// Interval between checks for a missing token file.
@@ -290,7 +292,7 @@ async fn join_through(
     progress: &StartProgress,
 ) -> Result<NodeIdentity, DaemonError> {
     let token = token(config, progress).await?;
-    let (node, key) = newcomer_id(&config.data_dir)?;
+    let (node, key) = newcomer_id(store.directory())?;
     let newcomer = JoiningNode {
         node,
         name: config.name.clone(),
@@ -310,15 +312,21 @@ async fn join_through(
         joined.map_err(|error| refused(&error))?
     } else {
         let admission = join_seeds(config, &newcomer, &token, progress).await?;
-        store_seed(config, &admission).await?;
+        if let Some(data_dir) = store.directory() {
+            store_seed(data_dir, &admission).await?;
+        }
         admission
     };
     let through = admission.seed;
-    // An interrupted leave may have left decisions of another cluster.
-    store.clear()?;
+    if store.directory().is_some() {
+        // An interrupted leave may have left decisions of another cluster.
+        store.clear()?;
+    }
     let identity = joined_as(store, newcomer, admission)?;
-    // The file is only needed to repeat an interrupted join.
-    let _ = fs::remove_file(id_file(&config.data_dir));
+    if let Some(data_dir) = store.directory() {
+        // The file is only needed to repeat an interrupted join.
+        let _ = fs::remove_file(id_file(data_dir));
+    }
     tracing::info!(cluster = %identity.cluster, %through, "joined");
     Ok(identity)
 }
@@ -332,6 +340,7 @@ async fn join_seeds(
 ) -> Result<Admission, DaemonError> {
     let log = progress.begin(joining(config));
     let mut rng = clock::entropy();
+    let started = Instant::now();
     loop {
         let seeds = resolve(&config.join, &log).await;
         let joined = join::join_logged(&seeds, (newcomer, token), LOG_EVERY, &mut rng, &log);
@@ -345,13 +354,18 @@ async fn join_seeds(
                     tracing::warn!(%error, "join failed, retrying");
                 }
             }
+            Err(JoinError::Refused(JoinRefusal::NameTaken { .. }))
+                if newcomer.node.is_ephemeral() && started.elapsed() < NAME_FREE_WITHIN =>
+            {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
             Err(error) => return Err(refused(&error)),
         }
     }
 }
 
 /// Stores the address of a seed that advertises another one, which this host may not reach.
-async fn store_seed(config: &Config, admission: &Admission) -> Result<(), DaemonError> {
+async fn store_seed(data_dir: &Path, admission: &Admission) -> Result<(), DaemonError> {
     let seed = admission.seed;
     let members: Vec<MemberUpdate> = codec::decode(&admission.members).unwrap_or_default();
     if is_own(seed.ip()) || members.iter().any(|member| member.identity.addr == seed) {
@@ -360,7 +374,7 @@ async fn store_seed(config: &Config, admission: &Admission) -> Result<(), Daemon
     let tls = Tls::new(&admission.credentials).map_err(anyhow::Error::from)?;
     // Otherwise the search for members asks the seed again.
     if let Ok(node) = tls.node_at(seed, RESOLVED_WITHIN).await {
-        addresses::write(&config.data_dir, &[(node, seed)].into())?;
+        addresses::write(data_dir, &[(node, seed)].into())?;
     }
     Ok(())
 }
@@ -431,15 +445,17 @@ fn id_file(data_dir: &Path) -> PathBuf {
 }
 
 /// Returns the id and key to join with. They are those of an interrupted join, which the cluster may already know, or new ones.
-fn newcomer_id(data_dir: &Path) -> Result<(NodeId, NodeKey), DaemonError> {
-    let path = id_file(data_dir);
+fn newcomer_id(data_dir: Option<&Path>) -> Result<(NodeId, NodeKey), DaemonError> {
+    let node = NodeId::generate(&mut clock::entropy(), data_dir.is_none());
+    let key = NodeKey::generate().map_err(anyhow::Error::from)?;
+    let Some(path) = data_dir.map(id_file) else {
+        return Ok((node, key));
+    };
     let kept = fs::read(&path).ok();
     if let Some((node, key)) = kept.and_then(|bytes| codec::decode(&bytes).ok()) {
         let key: PrivateKey = key;
         return Ok((node, key.into()));
     }
-    let node = NodeId::random(&mut clock::entropy());
-    let key = NodeKey::generate().map_err(anyhow::Error::from)?;
     let bytes = Zeroizing::new(codec::encode(&(node, key.der())));
     let write = || -> io::Result<()> {
         let mut file = fs::File::options()

@@ -1,4 +1,4 @@
-//! The file with the number of the last start, next to the control socket.
+//! The file with the number of the last start, next to the control socket, or to the data file of an embedded node.
 //!
 //! The clock counts seconds. So a data file that is replaced by an older copy in the second of a start would repeat that start's number.
 //! This file need not outlast a reboot, which takes longer.

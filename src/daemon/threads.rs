@@ -18,11 +18,12 @@ use std::{
     },
 };
 
+use anyhow::Context;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
-    task::JoinSet,
+    task::{JoinSet, spawn_blocking},
 };
 use weft_transport::streams::{CallRejection, Caller, Handler, Service};
 
@@ -38,6 +39,34 @@ pub fn may_block() -> bool {
     MAY_BLOCK.get()
 }
 
+/// Both threads of a node.
+pub(super) struct ProtocolThreads {
+    pub(super) streams: ProtocolThread,
+    pub(super) gossip: ProtocolThread,
+}
+
+impl ProtocolThreads {
+    pub(super) fn start() -> anyhow::Result<Arc<Self>> {
+        let start = |name| ProtocolThread::start(name).context("cannot start a thread");
+        Ok(Arc::new(Self {
+            gossip: start("weft-gossip")?,
+            streams: start("weft-streams")?,
+        }))
+    }
+
+    /// Waits until the threads have ended and closed their sockets. The daemon must have been dropped.
+    pub(super) async fn join(self: Arc<Self>) {
+        let runtimes = Arc::into_inner(self).map(|mut threads| {
+            [
+                threads.streams.runtime.take(),
+                threads.gossip.runtime.take(),
+            ]
+        });
+        // A cancelled task drops them too.
+        let _ = spawn_blocking(move || drop(runtimes)).await;
+    }
+}
+
 /// A thread with a runtime. Its tasks end when it is dropped.
 pub(super) struct ProtocolThread {
     handle: Handle,
@@ -45,7 +74,7 @@ pub(super) struct ProtocolThread {
 }
 
 impl ProtocolThread {
-    pub(super) fn start(name: &'static str) -> io::Result<Self> {
+    fn start(name: &'static str) -> io::Result<Self> {
         let is_first = AtomicBool::new(true);
         // The first thread is the worker. Later ones run `spawn_blocking`.
         let next_name = move || match is_first.swap(false, Ordering::Relaxed) {

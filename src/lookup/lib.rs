@@ -12,6 +12,7 @@ pub mod exchange;
 mod resolv_conf;
 
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -27,6 +28,15 @@ pub use resolv_conf::ResolvConf;
 const LOOKUP_MAX: Duration = Duration::from_secs(30);
 /// The exit code of `getent` for a name that it cannot resolve.
 const GETENT_NOT_FOUND: i32 = 2;
+
+thread_local! {
+    static USES_GETENT: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Lets the lookups of this thread start no process. Waiting for one may need a handler of SIGCHLD, which a library must not install.
+pub fn disable_getent_on_this_thread() {
+    USES_GETENT.set(false);
+}
 
 /// Returns the addresses of a host name or IP address, at least one. Dropping the future ends the lookup.
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -73,7 +83,9 @@ pub async fn connect(authority: &str) -> io::Result<TcpStream> {
 async fn lookup_name(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let hosts = read_or_empty("/etc/hosts").await;
     let listed = hosts_addresses(&hosts, name, port);
-    if let Some(mut addresses) = getent(name, port).await {
+    if USES_GETENT.get()
+        && let Some(mut addresses) = getent(name, port).await
+    {
         // `getent` omits a family in which the host has only a loopback address, but that address is reachable.
         addresses.extend(listed.iter().filter(|address| address.ip().is_loopback()));
         return Ok(addresses);

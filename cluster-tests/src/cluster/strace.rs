@@ -56,6 +56,18 @@ impl Strace {
         Self::start(node, &["--string-limit=0"]).await
     }
 
+    /// Records the syncs of a node, and lets each take 200 ms.
+    pub async fn slow_syncs(node: &Node) -> anyhow::Result<Self> {
+        Self::start(
+            node,
+            &[
+                "--trace=fsync,fdatasync",
+                "--inject=fsync,fdatasync:delay_enter=200ms",
+            ],
+        )
+        .await
+    }
+
     /// Blocks threads of a node in their next system call, as a kernel lock does. `is_selected` selects them by name.
     pub async fn blocking_threads(
         node: &Node,

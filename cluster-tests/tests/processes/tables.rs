@@ -364,18 +364,18 @@ async fn example_of_the_manual_prints_the_documented_output() -> anyhow::Result<
     cluster.end().await
 }
 
-async fn with_network(nodes: usize) -> anyhow::Result<Cluster> {
+pub(super) async fn with_network(nodes: usize) -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(WEFT, nodes).await?;
     cluster.create_network(0, "app").await?;
     Ok(cluster)
 }
 
-async fn succeed(node: &Node, line: &str) -> anyhow::Result<()> {
+pub(super) async fn succeed(node: &Node, line: &str) -> anyhow::Result<()> {
     node.run_line(line).await?.done().map(drop)
 }
 
 /// Reads a key as soon as the daemon accepts a connection. "Not found" is an error.
-async fn first_read(node: &Node, key: &str) -> anyhow::Result<Entry> {
+pub(super) async fn first_read(node: &Node, key: &str) -> anyhow::Result<Entry> {
     let answered = async {
         loop {
             match node.client().entry("app", "t", &key.into()).await {

@@ -35,13 +35,19 @@ const COMPARE_EVERY: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns what the previous run has left for the nodes that are still members.
-pub(super) fn earlier_plan(config: &Config, remembered: &[MemberUpdate]) -> PathPlan {
+pub(super) fn earlier_plan(
+    socket: Option<&Path>,
+    data_dir: Option<&Path>,
+    remembered: &[MemberUpdate],
+) -> PathPlan {
     let is_member = |node: &NodeId| {
         let mut members = remembered.iter();
         members.any(|member| member.identity.node == *node && member.state != MemberStatus::Left)
     };
-    let mut plan = PathRules::stored(&namespaces(&config.socket));
-    plan.known_addresses = addresses::read(&config.data_dir);
+    let mut plan = socket
+        .map(|socket| PathRules::stored(&namespaces(socket)))
+        .unwrap_or_default();
+    plan.known_addresses = data_dir.map(addresses::read).unwrap_or_default();
     plan.known_addresses.retain(|node, _| is_member(node));
     plan.tunnels.retain(|node, _| is_member(node));
     plan.relayed.retain(|pair| pair.nodes.iter().all(is_member));

@@ -18,7 +18,7 @@ use weft_api::{
         },
     },
 };
-use weft_core::{model::Name, services::ports::PortRanges};
+use weft_core::model::Name;
 use weft_plugin::{self as plugin, PluginAddress};
 use weft_transport::Sockets;
 
@@ -29,6 +29,7 @@ use super::{
 use crate::config::{
     Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
 };
+use crate::{StartOptions, threads::ProtocolThreads};
 
 /// A node with its own directory.
 struct Node {
@@ -61,8 +62,11 @@ impl Node {
         }
         let store = store?;
         let progress = StartProgress::default();
-        let listeners =
-            Listeners::open(&config, ControlServer::open(&socket, &progress).await?).await?;
+        let listeners = Listeners::open(
+            &config,
+            Some(ControlServer::open(&socket, &progress).await?),
+        )
+        .await?;
         let sockets = Sockets::bind(config.listen)?;
         let member = match LocalMember::find(&config, &store, &sockets, may_found, &progress).await
         {
@@ -83,9 +87,7 @@ impl Node {
             sockets,
             listeners,
             &config,
-            PortRanges::default(),
-            &weft_core::netdb::GossipSettings::default(),
-            crate::config::RelayMode::Auto,
+            StartOptions::new(ProtocolThreads::start()?),
             &progress,
         )
         .await?;
@@ -550,7 +552,7 @@ async fn dns_port_or_plugin_socket_in_use_names_its_option() {
             &StartProgress::default(),
         )
         .await;
-        let (code, message) = exit(Listeners::open(&config, control.unwrap()).await);
+        let (code, message) = exit(Listeners::open(&config, Some(control.unwrap())).await);
         assert!(code == 5 && message.contains(option), "{code} {message}");
     }
 }

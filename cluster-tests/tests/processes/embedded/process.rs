@@ -1,0 +1,100 @@
+//! A node changes nothing for its process, and leaves nothing behind.
+
+use std::{
+    env, fs,
+    net::{TcpListener, UdpSocket},
+};
+
+use cluster_tests::cluster::{Observation, until};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::process::Command;
+
+use super::{local, next};
+
+/// Set in the process in which the test runs alone.
+const ALONE: &str = "WEFT_TEST_ALONE";
+
+#[tokio::test]
+async fn ended_nodes_leave_the_process_as_it_was() -> anyhow::Result<()> {
+    if env::var_os(ALONE).is_some() {
+        return start_and_end_nodes().await;
+    }
+    let home = tempfile::tempdir()?;
+    let mut command = Command::new(env::current_exe()?);
+    command
+        .args(["ended_nodes_leave_the_process_as_it_was", "--nocapture"])
+        .current_dir(&home);
+    command.envs([ALONE, "HOME", "TMPDIR", "XDG_RUNTIME_DIR"].map(|name| (name, home.path())));
+
+    let output = command.output().await?;
+
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("1 passed"),
+        "{output:?}"
+    );
+    assert_eq!(fs::read_dir(&home)?.count(), 0);
+    Ok(())
+}
+
+async fn start_and_end_nodes() -> anyhow::Result<()> {
+    setrlimit(
+        Resource::RLIMIT_NOFILE,
+        512,
+        getrlimit(Resource::RLIMIT_NOFILE)?.1,
+    )?;
+    let before = process_state()?;
+    let directory = tempfile::tempdir()?;
+    let first = local()
+        .data_dir(directory.path())
+        .control_socket(directory.path().join("weft.sock"))
+        .start()
+        .await?;
+    let second = local()
+        .join(
+            format!("localhost:{}", first.address().port()),
+            first.token().await?,
+        )
+        .start()
+        .await?;
+    let addresses = [first.address(), second.address()];
+    let table = second.network("app").await?.table("t")?;
+    let mut changes = table.watch();
+    table.put("k", "v").await?;
+    next(&mut changes).await?;
+
+    drop(second);
+    first.stop().await?;
+
+    for address in addresses {
+        UdpSocket::bind(address)?;
+        TcpListener::bind(address)?;
+    }
+    while changes.next().await.is_some() {}
+    drop((first, table, changes));
+    assert!(!tracing::dispatcher::has_been_set());
+    // The kernel lists a thread for a moment after it was joined.
+    until("the process is as before", async || {
+        let after = process_state()?;
+        Ok(Observation::when(after == before, || {
+            format!("{after:?} instead of {before:?}")
+        }))
+    })
+    .await
+}
+
+fn process_state() -> anyhow::Result<Vec<String>> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let is_compared = |line: &&str| {
+        ["Umask", "Threads", "SigIgn", "SigCgt"]
+            .iter()
+            .any(|field| line.starts_with(field))
+    };
+    let mut state = Vec::from_iter(status.lines().filter(is_compared).map(str::to_owned));
+    state.push(format!(
+        "{} files of {:?}",
+        fs::read_dir("/proc/self/fd")?.count(),
+        getrlimit(Resource::RLIMIT_NOFILE)?
+    ));
+    Ok(state)
+}

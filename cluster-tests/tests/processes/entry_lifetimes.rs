@@ -1,0 +1,126 @@
+//! Entries that end with their endpoint, or after a time.
+
+use cluster_tests::cluster::{Node, Release};
+
+use crate::{
+    WEFT,
+    released::until_entries,
+    tables::{first_read, request, succeed, with_network},
+};
+
+#[tokio::test]
+async fn entry_outlasts_a_crash_but_not_its_endpoint() -> anyhow::Result<()> {
+    let mut cluster = with_network(2).await?;
+    for line in [
+        "endpoint create app web --join",
+        "endpoint create app db --join",
+        "table put app t a 1 --endpoint web",
+        "table put app t b 1 --endpoint web",
+        "table put app t b 1 --endpoint db",
+        "table put app t c 1 --endpoint web",
+        "table put app t c 1 --wait",
+    ] {
+        succeed(&cluster[0], line).await?;
+    }
+    cluster[1]
+        .run_line("table put app t d 1 --endpoint web")
+        .await?
+        .refused(5, &["n1"])?;
+    cluster[0]
+        .run_line("table put app t d 1 --endpoint none")
+        .await?
+        .refused(4, &["none"])?;
+    crash(&mut cluster[0]).await?;
+    until_entries(&cluster, "app", "t", &["a=1", "b=1", "c=1"]).await?;
+
+    succeed(&cluster[0], "endpoint leave app web").await?;
+
+    until_entries(&cluster, "app", "t", &["b=1", "c=1"]).await?;
+    cluster[0]
+        .run_line("table put app t d 1 --endpoint web")
+        .await?
+        .refused(5, &["has not joined"])?;
+    succeed(&cluster[0], "endpoint join app web").await?;
+    succeed(&cluster[0], "endpoint rm app db").await?;
+    crash(&mut cluster[0]).await?;
+    until_entries(&cluster, "app", "t", &["c=1"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn entry_expires_after_its_last_write_also_across_a_crash() -> anyhow::Result<()> {
+    let mut cluster = with_network(2).await?;
+    for arguments in [
+        "renewed 1 --ttl 2s",
+        "renewed 1 --ttl 1h",
+        "kept 1 --ttl 2s",
+        "kept 1",
+        "short 1",
+        "short 1 --ttl 2s",
+    ] {
+        succeed(&cluster[0], &format!("table put app t {arguments}")).await?;
+    }
+    until_entries(&cluster, "app", "t", &["kept=1", "renewed=1"]).await?;
+
+    succeed(&cluster[0], "table put app t short 2 --ttl 6s").await?;
+    crash(&mut cluster[0]).await?;
+
+    until_entries(&cluster, "app", "t", &["kept=1", "renewed=1"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn renewal_adds_no_log_entry_and_no_event() -> anyhow::Result<()> {
+    let cluster = with_network(1).await?;
+    let node = &cluster[0];
+    let position = async || {
+        let applied = request(node, "POST /v1/networks/app/applied", "").await?;
+        anyhow::Ok((applied, first_read(node, "k").await?))
+    };
+    succeed(node, "table put app t k 1 --ttl 1h").await?;
+    let before = position().await?;
+
+    let entry = "PUT /v1/networks/app/tables/t/entries?key=k";
+    let renewed = request(node, entry, r#"{"value":"1","ttl_ms":7200000}"#).await?;
+
+    assert_eq!((renewed.0, &position().await?), (204, &before));
+    succeed(node, "table put app t k 2 --ttl 1h").await?;
+    assert_ne!(position().await?.0, before.0);
+    for misplaced in ["ttl=10s", "ttl_ms=10", "endpoint=web"] {
+        assert_eq!(
+            request(node, &format!("{entry}&{misplaced}"), r#"{"value":"1"}"#)
+                .await?
+                .0,
+            400
+        );
+    }
+    for ttl in ["0s", "366d"] {
+        node.run_line(&format!("table put app t k 1 --ttl {ttl}"))
+            .await?
+            .refused(2, &["365 days"])?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of release 0.4.0"]
+async fn rollback_ends_temporary_entries_for_good() -> anyhow::Result<()> {
+    let mut cluster = with_network(2).await?;
+    succeed(&cluster[1], "endpoint create app web --join").await?;
+    for arguments in ["a 1", "a 1 --ttl 1h", "b 1 --endpoint web", "c 1 --wait"] {
+        succeed(&cluster[1], &format!("table put app t {arguments}")).await?;
+    }
+
+    for program in [&Release("0.4.0").program()?, WEFT] {
+        cluster[1].restart_with(program.as_ref()).await?;
+
+        until_entries(&cluster, "app", "t", &["c=1"]).await?;
+    }
+    cluster.end().await
+}
+
+async fn crash(node: &mut Node) -> anyhow::Result<()> {
+    node.kill().await?;
+    node.start()?;
+    node.until_ready().await.map(drop)
+}

@@ -1,0 +1,267 @@
+//! The daemon as a part of another program. It has no data plane and no plugins, and changes nothing for its process.
+//!
+//! Where `weft up` replaces its process, as after a change of the host's address, an embedded daemon starts its parts again.
+
+use std::{net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
+
+use tokio::{sync::watch, time::timeout};
+use tokio_util::sync::CancellationToken;
+use weft_api::http::{
+    LocalApi,
+    types::{Code, Failure},
+};
+use weft_core::{
+    membership::MemberStatus,
+    model::{Name, NodeId},
+};
+use weft_driver::{Overlay, Registry, RegistryError};
+use weft_store::Store;
+use weft_transport::Sockets;
+
+use crate::{
+    Daemon, DaemonError, ExitReason, StartOptions,
+    config::{Config, SecretSetting, Seed},
+    control::{ControlServer, StartProgress},
+    founding, known_members,
+    listeners::Listeners,
+    member::{self, LocalMember},
+    threads::ProtocolThreads,
+};
+
+/// Limit of the members that a removed node adds to its seeds.
+const ADDED_SEEDS_MAX: usize = 16;
+
+/// Adds a driver to the registry of each start.
+pub type RegisterDriver = Box<dyn Fn(&Registry) -> Result<(), RegistryError> + Send + Sync>;
+
+/// The settings that only an embedded daemon has.
+pub struct Embedding {
+    /// Whether [`Config::data_dir`] is used.
+    pub has_data_dir: bool,
+    /// Whether [`Config::socket`] is used.
+    pub has_socket: bool,
+    pub join_timeout: Duration,
+    pub drivers: Vec<RegisterDriver>,
+}
+
+/// The current or last start.
+#[derive(Clone)]
+pub struct EmbeddedState {
+    pub node: NodeId,
+    pub name: Name,
+    pub address: SocketAddr,
+    /// `None` while the daemon starts again, and after its end.
+    pub api: Option<LocalApi>,
+}
+
+impl Embedding {
+    pub(crate) fn registry(&self, overlay: Arc<Overlay>) -> Result<Registry, DaemonError> {
+        let registry = Registry::built_in(overlay);
+        let registered = self
+            .drivers
+            .iter()
+            .try_for_each(|register| register(&registry));
+        registered
+            .map_err(|error| DaemonError::Usage(format!("cannot register a driver: {error}")))?;
+        Ok(registry)
+    }
+
+    /// Runs the daemon until `stop`, its leave, or an error. It needs a runtime of its own with a single thread.
+    pub async fn run(
+        self,
+        config: Config,
+        state: &watch::Sender<Option<EmbeddedState>>,
+        stop: &CancellationToken,
+    ) -> Result<(), DaemonError> {
+        weft_lookup::disable_getent_on_this_thread();
+        // A wrong name must be refused before the node becomes a member.
+        self.registry(Arc::new(crate::drivers::overlay_in_memory(
+            config.listen,
+            Vec::new(),
+        )))?;
+        let store = if self.has_data_dir {
+            founding::open(&config.data_dir).await?
+        } else {
+            Store::in_memory()?
+        };
+        let mut daemon = EmbeddedDaemon {
+            seeds: config.join.clone(),
+            embedding: self,
+            config,
+            store,
+        };
+        loop {
+            let threads = ProtocolThreads::start()?;
+            let next = Box::pin(daemon.run_once(threads.clone(), state, stop)).await;
+            threads.join().await;
+            if next?.is_break() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// What outlasts a start.
+struct EmbeddedDaemon {
+    embedding: Embedding,
+    config: Config,
+    /// Those that the program has named.
+    seeds: Vec<Seed>,
+    store: Store,
+}
+
+impl EmbeddedDaemon {
+    async fn run_once(
+        &mut self,
+        threads: Arc<ProtocolThreads>,
+        state: &watch::Sender<Option<EmbeddedState>>,
+        stop: &CancellationToken,
+    ) -> Result<ControlFlow<()>, DaemonError> {
+        let is_restart = state.borrow().is_some();
+        let mut daemon = match stop
+            .run_until_cancelled(Box::pin(self.start(threads, is_restart)))
+            .await
+        {
+            None => return Ok(ControlFlow::Break(())),
+            Some(Err(DaemonError::Refused(failure)))
+                if is_restart && failure.code == Code::WrongToken =>
+            {
+                let message =
+                    "this node was removed from the cluster, and its join token is no longer valid";
+                return Err(Failure::new(Code::Removed, message).into());
+            }
+            Some(Err(DaemonError::Refused(failure)))
+                if failure.code == Code::Removed && self.is_ephemeral() =>
+            {
+                return self.prepare_next_join();
+            }
+            Some(started) => started?,
+        };
+        let api = daemon.local_api();
+        let up = daemon.up();
+        let running = EmbeddedState {
+            node: up.node,
+            name: up.name.clone(),
+            address: up.address,
+            api: Some(api.clone()),
+        };
+        state.send_replace(Some(running.clone()));
+
+        let ended = stop
+            .run_until_cancelled(daemon.until_ended())
+            .await
+            .unwrap_or(Ok(ExitReason::Signal));
+        state.send_replace(Some(EmbeddedState {
+            api: None,
+            ..running
+        }));
+        let reason = *ended.as_ref().unwrap_or(&ExitReason::Signal);
+        if reason == ExitReason::Signal
+            && self.is_ephemeral()
+            && let Err(error) = api.controller().leave_as_ephemeral().await
+        {
+            tracing::debug!(%error, "cannot leave the cluster: the other members remove this node");
+        }
+        let stopped = daemon.stop(reason).await;
+        match ended? {
+            ExitReason::Removed if self.is_ephemeral() => self.prepare_next_join(),
+            ExitReason::Moved(_) | ExitReason::RolledBack(_) => stopped.map(ControlFlow::Continue),
+            ExitReason::Signal | ExitReason::Left | ExitReason::Removed => {
+                stopped.map(ControlFlow::Break)
+            }
+        }
+    }
+
+    async fn start(
+        &mut self,
+        threads: Arc<ProtocolThreads>,
+        is_restart: bool,
+    ) -> Result<Daemon, DaemonError> {
+        let progress = StartProgress::default();
+        let sockets = Sockets::bind(self.config.listen)?;
+        self.config.listen.set_port(sockets.addr.port());
+        let Self {
+            config,
+            store,
+            embedding,
+            ..
+        } = &*self;
+        let mut control = None;
+        if embedding.has_socket {
+            control = Some(ControlServer::open(&config.socket, &progress).await?);
+        }
+        let listeners = Listeners::open(config, control).await?;
+        let is_new = store.identity()?.is_none();
+        let may_found = !member::may_join(config);
+        let limit = if is_restart || may_found {
+            Duration::MAX
+        } else {
+            embedding.join_timeout
+        };
+        let Ok(member) = timeout(
+            limit,
+            LocalMember::find(config, store, &sockets, may_found, &progress),
+        )
+        .await
+        else {
+            let message = format!(
+                "the node has not joined within {limit:?}: {}",
+                progress.step()
+            );
+            return Err(Failure::new(Code::TimedOut, message).into());
+        };
+        let options = StartOptions {
+            embedding: Some(embedding),
+            ..StartOptions::new(threads)
+        };
+        let daemon = Daemon::start(
+            member?,
+            is_new,
+            store.clone(),
+            sockets,
+            listeners,
+            config,
+            options,
+            &progress,
+        )
+        .await?;
+        let daemon = crate::until_up(daemon, is_new && !may_found).await?;
+        if may_found && self.is_ephemeral() {
+            let token = daemon
+                .local_api()
+                .controller()
+                .trust
+                .joins
+                .token(false)
+                .await
+                .map_err(Failure::from)?;
+            self.config.token = Some(SecretSetting(token.to_string()));
+        }
+        Ok(daemon)
+    }
+
+    /// Lets a node join as a new member, after the others have removed it during a partition or a pause.
+    fn prepare_next_join(&mut self) -> Result<ControlFlow<()>, DaemonError> {
+        if !self.store.endpoints()?.is_empty() {
+            let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start a new node";
+            return Err(Failure::new(Code::Removed, message).into());
+        }
+        tracing::warn!("this node was removed from the cluster, joining again with a new id");
+        let own = self.store.identity()?.map(|identity| identity.node);
+        let mut members = known_members::remembered(&self.store)?;
+        members.retain(|member| {
+            Some(member.identity.node) != own && member.state != MemberStatus::Left
+        });
+        let known = members.iter().take(ADDED_SEEDS_MAX).map(|member| Seed {
+            host: member.identity.addr.ip().to_string(),
+            port: member.identity.addr.port(),
+        });
+        self.config.join = self.seeds.iter().cloned().chain(known).collect();
+        self.store.clear_membership()?;
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn is_ephemeral(&self) -> bool {
+        !self.embedding.has_data_dir
+    }
+}

@@ -1,0 +1,270 @@
+//! Networks and their endpoints.
+
+use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
+
+use weft_api::http::LocalApi;
+use weft_controller::{
+    ControllerError, CreateIpam, CreateNetwork, EndpointState, EndpointView, SubnetRequest,
+};
+use weft_core::model::{Name, NetworkRecord, NodeId, Prefix, TableName};
+
+use crate::{
+    Error, ErrorKind, Table,
+    runtime::{NodeRuntime, retry},
+};
+
+/// Longer time limits are shortened to this.
+const WAIT_MAX: Duration = Duration::from_hours(24);
+
+/// A named group of tables and endpoints, which all nodes have. Clones are cheap.
+#[derive(Clone)]
+pub struct Network {
+    pub(crate) runtime: NodeRuntime,
+    pub(crate) name: Name,
+}
+
+/// The definition of a network. The default is that of `weft network create`: the driver `overlay`, with a free subnet.
+#[derive(Clone, Default, Debug)]
+#[must_use]
+pub struct NetworkOptions {
+    driver: Option<String>,
+    ipam_driver: Option<String>,
+    options: BTreeMap<String, String>,
+    subnets: Vec<String>,
+}
+
+/// A participant of a network, such as a container or one service of a program.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Endpoint {
+    /// Its name. Endpoints of several nodes may have the same one.
+    pub name: String,
+    /// Its node.
+    pub node: NodeId,
+    /// Its addresses in the subnets of the network.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl NetworkOptions {
+    /// Selects a [registered](crate::NodeBuilder::driver) driver, or `null` for a network without addresses.
+    pub fn driver(mut self, name: &str) -> Self {
+        self.driver = Some(name.to_owned());
+        self
+    }
+
+    /// Selects a [registered](crate::NodeBuilder::ipam_driver) IPAM driver.
+    pub fn ipam_driver(mut self, name: &str) -> Self {
+        self.ipam_driver = Some(name.to_owned());
+        self
+    }
+
+    /// Adds an option of the driver.
+    pub fn option(mut self, name: &str, value: &str) -> Self {
+        self.options.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    /// Adds a subnet, such as `10.7.0.0/24`.
+    pub fn subnet(mut self, prefix: impl fmt::Display) -> Self {
+        self.subnets.push(prefix.to_string());
+        self
+    }
+
+    fn into_request(self, name: Name) -> Result<CreateNetwork, Error> {
+        let mut request = CreateNetwork {
+            options: self.options,
+            ..CreateNetwork::overlay(name)
+        };
+        if let Some(driver) = self.driver {
+            request.driver = Name::new(&driver)?;
+        }
+        if let Some(driver) = self.ipam_driver {
+            request.ipam = Some(CreateIpam {
+                driver: Name::new(&driver)?,
+                options: BTreeMap::new(),
+            });
+        }
+        for text in self.subnets {
+            let prefix = text
+                .parse()
+                .map_err(|error| Error::invalid(format_args!("subnet {text:?}: {error}")))?;
+            request.subnets.push(SubnetRequest {
+                prefix: Some(Prefix(prefix)),
+                ..SubnetRequest::default()
+            });
+        }
+        Ok(request)
+    }
+}
+
+impl Network {
+    pub(crate) fn new(runtime: &NodeRuntime, name: Name) -> Self {
+        Self {
+            runtime: runtime.clone(),
+            name,
+        }
+    }
+
+    pub(crate) async fn open(
+        runtime: &NodeRuntime,
+        name: &str,
+        options: Option<NetworkOptions>,
+    ) -> Result<Self, Error> {
+        let is_compared = options.is_some();
+        let request = options.unwrap_or_default().into_request(Name::new(name)?)?;
+        let opened = runtime.call(async move |api| {
+            let record = find_or_create(&api, &request).await?;
+            if is_compared && !request.is_fulfilled_by(&record) {
+                let message = format!(
+                    "network {} exists already with other drivers, options or subnets",
+                    record.name
+                );
+                return Err(Error::new(ErrorKind::AlreadyExists, message));
+            }
+            Ok(record.name)
+        });
+        Ok(Self::new(runtime, opened.await?))
+    }
+
+    /// Returns its name.
+    pub fn name(&self) -> &str {
+        self.name.as_str()
+    }
+
+    /// Returns a table. It need not be created: a table exists while it has entries.
+    pub fn table(&self, name: &str) -> Result<Table, Error> {
+        Ok(Table::new(self.clone(), TableName::new(name)?))
+    }
+
+    /// Joins an endpoint of this node, and creates it if necessary. The driver publishes its entries, and programs can
+    /// [add their own](Table::with_endpoint).
+    pub async fn join(&self, endpoint: &str) -> Result<Endpoint, Error> {
+        let name = Name::new(endpoint)?;
+        self.call(async move |api, network| {
+            let endpoints = &api.controller().endpoints;
+            match endpoints.create(network.as_str(), name.clone(), None).await {
+                Ok(_) | Err(ControllerError::EndpointExists { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+            Ok(Endpoint::of(
+                &endpoints.join(network.as_str(), name.as_str()).await?,
+            ))
+        })
+        .await
+    }
+
+    /// Removes an endpoint of this node. Its entries vanish on all nodes, and its addresses are free again.
+    pub async fn leave(&self, endpoint: &str) -> Result<(), Error> {
+        let name = endpoint.to_owned();
+        self.call(async move |api, network| {
+            Ok(api
+                .controller()
+                .endpoints
+                .remove(network.as_str(), &name)
+                .await?)
+        })
+        .await
+    }
+
+    /// Lists the joined endpoints of all live nodes.
+    pub async fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
+        self.call(async |api, network| {
+            api.controller()
+                .context
+                .require_entries(Some(network.as_str()))
+                .await?;
+            let all = api
+                .controller()
+                .endpoints
+                .list(Some(network.as_str()))
+                .await?;
+            Ok(all
+                .iter()
+                .filter(|view| view.state == EndpointState::Joined)
+                .map(Endpoint::of)
+                .collect())
+        })
+        .await
+    }
+
+    /// Waits until all other live nodes, and at least `min_nodes`, have this node's writes in the network. Returns their number.
+    /// After `limit`, it fails with [`ErrorKind::TimedOut`]; the writes still spread.
+    pub async fn replicated(&self, min_nodes: usize, limit: Duration) -> Result<usize, Error> {
+        self.call(async move |api, network| {
+            let (result, confirmed) = api.controller().tables.applied(network.as_str(), limit.min(WAIT_MAX), min_nodes).await?;
+            if result.applied && confirmed >= min_nodes {
+                return Ok(confirmed);
+            }
+            let needed = min_nodes.max(confirmed + result.lacking.len());
+            let message = format!("after {limit:?} only {confirmed} of {needed} other nodes have confirmed the writes of this node");
+            Err(Error::new(ErrorKind::TimedOut, message))
+        }).await
+    }
+
+    /// Removes the network with its tables from the cluster. It must have no endpoints.
+    pub async fn remove(&self) -> Result<(), Error> {
+        self.call(async |api, network| {
+            Ok(api.controller().networks.remove(network.as_str()).await?)
+        })
+        .await
+    }
+
+    /// Runs an operation with the name of this network.
+    pub(crate) async fn call<T, F>(
+        &self,
+        work: impl FnOnce(LocalApi, Name) -> F + Send + 'static,
+    ) -> Result<T, Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send,
+    {
+        let name = self.name.clone();
+        self.runtime.call(move |api| work(api, name)).await
+    }
+}
+
+async fn find_or_create(
+    api: &LocalApi,
+    request: &CreateNetwork,
+) -> Result<NetworkRecord, ControllerError> {
+    let find = || async {
+        let found = api
+            .controller()
+            .context
+            .network_or_stored(request.name.as_str())
+            .await?;
+        // A name of digits also matches the id of another network.
+        Some(found)
+            .filter(|found| found.name == request.name)
+            .ok_or_else(|| ControllerError::NoSuchNetwork(request.name.to_string()))
+    };
+    let is_missing = |error: &ControllerError| matches!(error, ControllerError::NoSuchNetwork(_));
+    match find().await {
+        Err(error) if is_missing(&error) => {}
+        found => return found,
+    }
+    match api.controller().networks.create(request.clone()).await {
+        Ok(_) | Err(ControllerError::NetworkExists(_)) => retry(find, is_missing).await,
+        Err(error) => Err(error),
+    }
+}
+
+impl Endpoint {
+    fn of(view: &EndpointView) -> Self {
+        Self {
+            name: view.record.name.to_string(),
+            node: view.node,
+            addresses: view
+                .record
+                .addresses()
+                .map(|prefix| prefix.0.addr())
+                .collect(),
+        }
+    }
+}
+
+impl fmt::Debug for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Network").field(&self.name).finish()
+    }
+}

@@ -1,0 +1,187 @@
+//! A running node.
+
+use std::{fmt, net::SocketAddr};
+
+use weft_api::http::LocalApi;
+use weft_controller::ControllerError;
+use weft_core::model::{Label, LabelChange, NodeId};
+
+use crate::{
+    Error, Member, Network, NetworkOptions, NodeBuilder, Watch, members,
+    runtime::{NodeRuntime, NodeThread, retry},
+};
+
+/// A member of a cluster that runs in this process.
+///
+/// Dropping it has the effect of [`Self::stop`], but blocks the thread meanwhile. Its networks, tables and watches do not keep it running.
+#[must_use = "a node stops when it is dropped"]
+pub struct Node {
+    pub(crate) runtime: NodeRuntime,
+    pub(crate) thread: NodeThread,
+}
+
+impl Node {
+    /// Returns the default settings.
+    pub fn builder() -> NodeBuilder {
+        NodeBuilder::new()
+    }
+
+    /// Returns its id. Without a data directory, that changes if the node joins again after a long partition.
+    pub fn id(&self) -> NodeId {
+        self.runtime.state().node
+    }
+
+    /// Returns its name.
+    pub fn name(&self) -> String {
+        self.runtime.state().name.to_string()
+    }
+
+    /// Returns the address at which other nodes reach it.
+    pub fn address(&self) -> SocketAddr {
+        self.runtime.state().address
+    }
+
+    /// Returns the secret with which other nodes [join](NodeBuilder::join).
+    pub async fn token(&self) -> Result<String, Error> {
+        self.runtime
+            .call(async |api| {
+                // A node that has just joined may not know the leader yet.
+                let token = retry(
+                    || api.controller().trust.joins.token(false),
+                    |error| matches!(error, ControllerError::NoLeader),
+                );
+                Ok(token.await?.to_string())
+            })
+            .await
+    }
+
+    /// Lists the members that are alive or down, including this node.
+    pub async fn members(&self) -> Result<Vec<Member>, Error> {
+        self.runtime.call(members::list).await
+    }
+
+    /// Watches the members: it yields each of them, and again whenever its state, its address or its labels change.
+    pub fn watch_members(&self) -> Watch<Member> {
+        Watch::start(&self.runtime, members::follow)
+    }
+
+    /// Sets a label of this node.
+    pub async fn set_label(&self, key: &str, value: &str) -> Result<(), Error> {
+        self.change_label(LabelChange::Set(
+            Label::new(key, value).map_err(Error::invalid)?,
+        ))
+        .await
+    }
+
+    /// Removes a label of this node.
+    pub async fn remove_label(&self, key: &str) -> Result<(), Error> {
+        self.change_label(LabelChange::Remove(key.to_owned())).await
+    }
+
+    async fn change_label(&self, change: LabelChange) -> Result<(), Error> {
+        self.runtime
+            .call(async |api| {
+                Ok(api
+                    .controller()
+                    .members
+                    .change_labels(vec![change])
+                    .await
+                    .map(drop)?)
+            })
+            .await
+    }
+
+    /// Returns a network, and creates it if the cluster has none with this name. Only its creation needs a leader.
+    pub async fn network(&self, name: &str) -> Result<Network, Error> {
+        Network::open(&self.runtime, name, None).await
+    }
+
+    /// As [`Self::network`], with these options. Fails with [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the network exists
+    /// with others.
+    pub async fn network_with(
+        &self,
+        name: &str,
+        options: NetworkOptions,
+    ) -> Result<Network, Error> {
+        Network::open(&self.runtime, name, Some(options)).await
+    }
+
+    /// Lists the networks of the cluster.
+    pub async fn networks(&self) -> Result<Vec<Network>, Error> {
+        let records = self.runtime.call(async |api| {
+            let context = &api.controller().context;
+            context.require_network_list().await?;
+            Ok(context.network_list().await?)
+        });
+        Ok(records
+            .await?
+            .into_iter()
+            .map(|record| Network::new(&self.runtime, record.name))
+            .collect())
+    }
+
+    /// Returns why this node cannot do its job, as `weft status` does. The list is empty for a healthy node.
+    pub async fn problems(&self) -> Result<Vec<String>, Error> {
+        self.runtime
+            .call(async |api| {
+                let status = api.status().await?;
+                let mut problems = status.problems;
+                problems.extend(
+                    status
+                        .leader
+                        .is_none()
+                        .then(|| "the cluster has no leader, so no node can join".to_owned()),
+                );
+                problems.extend(status.disk.full.then(|| "the disk is full".to_owned()));
+                Ok(problems)
+            })
+            .await
+    }
+
+    /// Returns its metrics in the text format of Prometheus.
+    pub async fn metrics(&self) -> Result<String, Error> {
+        self.runtime
+            .call(async |api| Ok(api.metrics().await?))
+            .await
+    }
+
+    /// Stops the node, and releases its threads, its port and its data directory. With a data directory it remains a member, which is
+    /// down until its next start. Without one it leaves the cluster.
+    ///
+    /// If the node had ended by itself, this returns the cause.
+    pub async fn stop(&self) -> Result<(), Error> {
+        self.thread.request_stop();
+        self.stopped().await
+    }
+
+    /// Leaves the cluster for good, deletes the node's data, and stops. If no leader can confirm that, a node with a data directory
+    /// returns an error and keeps running.
+    pub async fn leave(&self) -> Result<(), Error> {
+        if self.id().is_ephemeral() {
+            return self.stop().await;
+        }
+        self.runtime.call(leave).await?;
+        self.stopped().await
+    }
+
+    /// Waits until the node has ended. The error is the cause, such as its removal from the cluster.
+    pub async fn stopped(&self) -> Result<(), Error> {
+        let result = self.runtime.until_ended().await;
+        self.thread.join();
+        result
+    }
+}
+
+async fn leave(api: LocalApi) -> Result<(), Error> {
+    let is_only_member = members::list(api.clone()).await?.len() == 1;
+    Ok(api.leave(is_only_member).await?)
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node")
+            .field("name", &self.name())
+            .field("address", &self.address())
+            .finish_non_exhaustive()
+    }
+}
