@@ -30,7 +30,8 @@ pub(super) const TEMPORARY: TableDefinition<'_, Raw, Raw> =
 const BY_ENDPOINT: TableDefinition<'_, (u128, Raw), ()> =
     TableDefinition::new("weft_entries_by_endpoint");
 /// The last start that has maintained these two tables.
-const TEMPORARY_AS_OF: &str = "temporary_entries_as_of";
+pub(super) const TEMPORARY_AS_OF: TableDefinition<'_, (), u32> =
+    TableDefinition::new("weft_temporary_as_of");
 
 /// What ends an entry, apart from its deletion.
 #[doc(hidden)]
@@ -340,12 +341,14 @@ pub(super) fn remove_of_endpoint(
 /// Removes the temporary entries if the last start was one of an earlier release. They have vanished then, and must not return.
 pub(super) fn handle_start(
     transaction: &WriteTransaction,
-    meta: &mut Table<'_, &'static str, Raw>,
     last: Boot,
     now: Boot,
 ) -> Result<(), StorageFault> {
-    let as_of = meta.insert(TEMPORARY_AS_OF, codec::encode(&now).as_slice())?;
-    if as_of.is_none_or(|as_of| as_of.value() != codec::encode(&last)) {
+    let mut as_of = transaction.open_table(TEMPORARY_AS_OF)?;
+    if as_of
+        .insert((), now.0)?
+        .is_none_or(|former| former.value() != last.0)
+    {
         transaction.open_table(TEMPORARY)?.retain(|_, _| false)?;
         transaction.open_table(BY_ENDPOINT)?.retain(|_, ()| false)?;
     }
@@ -487,6 +490,14 @@ mod tests {
         store.write_entries(NETWORK, &undo).unwrap();
 
         assert_eq!(content(), before);
+    }
+
+    #[test]
+    fn format_of_a_temporary_entry_is_fixed() {
+        let mut content = write("a", Some(3)).content.unwrap();
+        content.lifetime.period = Some(UnixMillis(4)..UnixMillis(5));
+
+        assert_eq!(codec::encode(&content), [1, b'v', 7, 1, 3, 1, 4, 5]);
     }
 
     fn write(key: &str, endpoint: Option<u128>) -> EntryWrite {

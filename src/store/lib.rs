@@ -167,7 +167,7 @@ impl Store {
             let boot = Boot::after(last, unix_seconds);
             table.insert(STARTS, codec::encode(&boot).as_slice())?;
             container_engine::check_former(transaction, &mut table, last, boot)?;
-            entries::handle_start(transaction, &mut table, last, boot)?;
+            entries::handle_start(transaction, last, boot)?;
             Ok((Generation::begun_by(boot), boot))
         })
     }
@@ -267,6 +267,7 @@ impl Store {
             ENTRIES.name(),
             write_times::ENTRY_TIMES.name(),
             entries::TEMPORARY.name(),
+            entries::TEMPORARY_AS_OF.name(),
             decisions::NETWORKS.name(),
         ])?;
         self.set_labels(&labels)
