@@ -239,8 +239,9 @@ pub struct Controller {
 impl Controller {
     /// Creates a controller. [`Self::run`] must run concurrently.
     pub fn new(parts: Dependencies) -> Self {
-        let (locks, removals) = (Arc::default(), Arc::<PendingRemovals>::default());
+        let removals = Arc::<PendingRemovals>::default();
         let context = Context::new(&parts, removals.clone());
+        let locks = context.faults().register(NetworkLocks::default());
         let sandbox_dns = SandboxDns::default();
         let publisher = EntryPublisher::new(&parts, &context, &locks, &removals, &sandbox_dns);
         let members = MemberDirectory::new(&parts, &context);

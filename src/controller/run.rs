@@ -181,6 +181,7 @@ impl Controller {
     /// The API already serves requests. Without the lock, an entry that is removed meanwhile would be published again, and stay.
     async fn restore_network(&self, network: NetworkId) -> Result<usize, ControllerError> {
         let _lock = self.locks.lock(network).await;
+        let _entries = self.locks.lock_entries(network).await;
         if self.attachments.is_replaced(network).await? {
             // The setup of the new network deletes them.
             return Ok(0);

@@ -10,7 +10,10 @@ use axum::{
 };
 use serde::de::DeserializeOwned;
 
-use super::error::{Code, Failure};
+use super::{
+    error::{Code, Failure},
+    unix_server::BODY_MAX,
+};
 
 /// A JSON body.
 pub(crate) struct Body<T>(pub(crate) T);
@@ -50,13 +53,15 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathPar
 
 impl From<JsonRejection> for Failure {
     fn from(rejection: JsonRejection) -> Self {
-        let status = rejection.status();
-        let code = if status == Code::TooLarge.status() {
-            Code::TooLarge
-        } else {
-            Code::BadRequest
-        };
-        Self::new(code, rejection.body_text())
+        if rejection.status() == Code::TooLarge.status() {
+            return Self::new(
+                Code::TooLarge,
+                format!(
+                    "the body of the request is too long: at most {BODY_MAX} bytes are allowed"
+                ),
+            );
+        }
+        Self::new(Code::BadRequest, rejection.body_text())
     }
 }
 

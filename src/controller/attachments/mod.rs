@@ -487,6 +487,8 @@ impl NetworkAttachments {
     async fn tear_down(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
         let leases = self.locks.lock(network.id).await;
         self.withdraw_endpoints(network.id).await?;
+        // Until this node has detached, so that no write stores an entry again.
+        let _entries = self.locks.lock_entries(network.id).await;
         self.forget_entries(network.id).await?;
         let driver = self.endpoints.installed_driver(network).await?;
         let mut failed = None;
@@ -538,7 +540,7 @@ impl NetworkAttachments {
         }
     }
 
-    /// Deletes a network's user entries and the addresses that an engine has reserved from disk.
+    /// Deletes a network's user entries and the addresses that an engine has reserved from disk. The caller has both its locks.
     async fn forget_entries(&self, network: NetworkId) -> Result<(), ControllerError> {
         self.context.temporary_entries().forget_network(network);
         self.store

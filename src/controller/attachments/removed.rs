@@ -123,6 +123,7 @@ impl NetworkAttachments {
                 == Some(lost)
             {
                 self.withdraw_endpoints(id).await?;
+                let _entries = self.locks.lock_entries(id).await;
                 self.forget_entries(id).await?;
             }
         }
@@ -285,6 +286,7 @@ impl NetworkAttachments {
                 .access(move |store| store.remove_endpoint(id))
                 .await?;
         }
+        let _entries = self.locks.lock_entries(network).await;
         self.forget_entries(network).await?;
         self.forget_in_drivers(network, &all).await?;
         for endpoint in intended {

@@ -20,7 +20,7 @@ pub(crate) type Place = (NetworkId, TableName, Key);
 
 /// Pending removals. There are at most as many as entries of this node, which the database limits.
 ///
-/// **Invariant:** a removal is added or executed only under the lock of its network, so it cannot delete an entry that a later join
+/// **Invariant:** a removal is added or executed only under the lock of its network's entries, so it cannot delete an entry that a later join
 /// has written.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRemovals {

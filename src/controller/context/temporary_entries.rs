@@ -23,7 +23,7 @@ pub(crate) struct EntryEnd {
 
 /// An index of such entries. The database limits their number.
 ///
-/// **Invariant:** the end of an entry changes only under the lock of its network.
+/// **Invariant:** the end of an entry changes only under the lock of its network's entries.
 #[derive(Default)]
 pub(crate) struct TemporaryEntries {
     index: Mutex<EndIndex>,

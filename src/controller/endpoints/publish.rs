@@ -139,6 +139,7 @@ impl EntryPublisher {
         if !stored.joined {
             return Ok(stored);
         }
+        let _entries = self.locks.lock_entries(stored.record.network).await;
         let now = created(stored.clone());
         self.store_endpoint(now.clone(), WriteTimes::default())
             .await?;
@@ -159,6 +160,7 @@ impl EntryPublisher {
         check_tables(&now)?;
         let updated = self.update(before, &now).await;
         if updated.is_err() && before.joined {
+            let _entries = self.locks.lock_entries(now.record.network).await;
             self.store_endpoint(created(now), WriteTimes::default())
                 .await?;
             self.retract(before).await;
@@ -172,6 +174,7 @@ impl EntryPublisher {
         before: &StoredEndpoint,
         now: &StoredEndpoint,
     ) -> Result<(), ControllerError> {
+        let _entries = self.locks.lock_entries(now.record.network).await;
         let former_times = self.times(before).await?;
         let times = self.assign_times(before, &former_times, now).await?;
         self.store_endpoint(now.clone(), times.clone()).await?;
@@ -353,7 +356,7 @@ impl EntryPublisher {
     }
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
-    pub(super) async fn retract(&self, endpoint: &StoredEndpoint) {
+    async fn retract(&self, endpoint: &StoredEndpoint) {
         if !defects::is_active("keep-left-entries") {
             let of_users = self.temporary_entries.take_of_endpoint(endpoint.record.id);
             self.remove_all(of_users).await;
@@ -382,6 +385,7 @@ impl EntryPublisher {
                 backoff.wait().await;
                 for place in removals.pending() {
                     let _lock = self.locks.lock(place.0).await;
+                    let _entries = self.locks.lock_entries(place.0).await;
                     // A join may have written the entry again while this task waited for the lock.
                     if removals.contains(&place) && self.remove(&place).await {
                         removals.cancel(&place);

@@ -48,7 +48,7 @@ impl EntryExpiry {
         })
     }
 
-    /// Reads the temporary entries of a network, and returns those to publish. The caller has the lock of the network.
+    /// Reads the temporary entries of a network, and returns those to publish. The caller has the lock of its entries.
     pub(crate) async fn restore(
         &self,
         network: NetworkId,
@@ -114,7 +114,7 @@ impl EntryExpiry {
 
     /// Removes those of these entries that were not renewed, and returns their network.
     async fn expire(&self, network: NetworkId, mut places: Vec<Place>) -> NetworkId {
-        let _lock = self.locks.lock(network).await;
+        let _lock = self.locks.lock_entries(network).await;
         let entries = self.context.temporary_entries();
         let now = Instant::now();
         places.retain(|place| {

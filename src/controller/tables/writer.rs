@@ -1,6 +1,6 @@
 //! Writes the entries of users: first to the disk, then to the database.
 //!
-//! Requests wait in a queue for the lock of their network. Its next holder commits them as a group, with one sync of the disk and one
+//! Requests wait in a queue for the lock of their network's entries. Its next holder commits them as a group, with one sync of the disk and one
 //! signature. Each request is checked before that, so a crash cannot publish a refused write.
 
 use std::{
@@ -16,7 +16,10 @@ use tokio::{
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
-    model::{EndpointId, Key, NetworkId, NetworkRecord, TableEntry, TableName, UnixMillis, Value},
+    model::{
+        EndpointId, Hlc, Key, NetworkId, NetworkRecord, TableEntry, TableName, UnixMillis, Value,
+    },
+    netdb::PutMode,
     tables::is_reserved,
 };
 use weft_store::{EntryLifetime, EntryWrite, StoredValue};
@@ -107,7 +110,7 @@ impl TableWriter {
                 tokio::select! {
                     biased;
                     result = &mut replied => return result.unwrap_or(Err(ControllerError::Broken("a write of entries panicked"))),
-                    _lock = this.locks.lock(id) => Box::pin(this.commit_next_group(id)).await,
+                    _lock = this.locks.lock_entries(id) => Box::pin(this.commit_next_group(id)).await,
                 }
             }
         };
@@ -256,10 +259,7 @@ impl TableWriter {
             key,
             value,
         }));
-        let written = self
-            .handle
-            .prepare_put(network.id, entries.clone(), options.mode)
-            .await?;
+        let written = self.prepare(network.id, &entries, options.mode).await?;
         let visible = match options.ttl {
             Some(_) => {
                 self.handle
@@ -296,6 +296,36 @@ impl TableWriter {
                     }
                 });
         Ok(checked.collect())
+    }
+
+    /// Returns the time for these entries. The error of a batch names its first refused key.
+    async fn prepare(
+        &self,
+        network: NetworkId,
+        entries: &[TableEntry],
+        mode: PutMode,
+    ) -> Result<Hlc, ControllerError> {
+        let prepared = self
+            .handle
+            .prepare_put(network, entries.to_vec(), mode)
+            .await;
+        if prepared.is_err() && entries.len() > 1 {
+            for entry in entries {
+                if let Err(error) = self
+                    .handle
+                    .prepare_put(network, vec![entry.clone()], mode)
+                    .await
+                {
+                    let error = Box::new(self.context.with_names(error.into()).await);
+                    let text = format!(
+                        "key {:?}: {error}; no entry was written",
+                        String::from_utf8_lossy(entry.key.as_bytes())
+                    );
+                    return Err(ControllerError::Named { text, error });
+                }
+            }
+        }
+        Ok(prepared?)
     }
 
     async fn joined_endpoint(

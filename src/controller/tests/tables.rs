@@ -11,7 +11,7 @@ use weft_core::{
 };
 
 use super::cluster::{Spy, TestCluster, key, name};
-use crate::ControllerError;
+use crate::{ControllerError, PutOptions};
 
 #[tokio::test]
 async fn drivers_and_users_cannot_write_built_in_tables() {
@@ -164,4 +164,33 @@ async fn abandoned_barriers_do_not_fail_the_next_one() {
     // It ends when the peer is down.
     let (_, result) = handle.applied(network, limit).await.unwrap();
     assert_eq!(result, BarrierResult::Everywhere);
+}
+
+#[tokio::test]
+async fn entries_are_written_and_expire_while_an_endpoint_waits_for_its_driver() {
+    let mut cluster = TestCluster::new();
+    let disk = tempdir().unwrap();
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
+    let tables = &node.controller.tables;
+    node.controller.context.ready_network("app").await.unwrap();
+    tables.list("app").await.unwrap();
+    let _operation = node.controller.locks.lock(network).await;
+    let options = PutOptions {
+        ttl: Some(Duration::from_millis(50)),
+        ..PutOptions::default()
+    };
+
+    let put = tables.put_all(
+        "app",
+        TableName::new("t").unwrap(),
+        vec![(key("k"), Value::new("v").unwrap())],
+        options,
+    );
+
+    tokio::time::timeout(Duration::from_mins(1), put)
+        .await
+        .unwrap()
+        .unwrap();
+    node.until(network, "t", |entries| entries == 0).await;
 }
