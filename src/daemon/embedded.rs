@@ -12,14 +12,14 @@ use weft_api::http::{
 };
 use weft_core::{
     membership::MemberStatus,
-    model::{Name, NodeId},
+    model::{Label, Labels, Name, NodeId},
 };
 use weft_driver::{Overlay, Registry, RegistryError};
 use weft_store::Store;
 use weft_transport::Sockets;
 
 use crate::{
-    Daemon, DaemonError, ExitReason, StartOptions,
+    Daemon, DaemonError, ExitReason, StartOptions, address,
     config::{Config, SecretSetting, Seed},
     control::{ControlServer, StartProgress},
     founding, known_members,
@@ -162,6 +162,17 @@ impl EmbeddedDaemon {
         {
             tracing::debug!(%error, "cannot leave the cluster: the other members remove this node");
         }
+        if let Ok(current) = api.controller().members.labels().await {
+            // The next start must not undo a change of the program. The store has the changed labels.
+            let unchanged = self
+                .config
+                .labels
+                .iter()
+                .filter(|(key, value)| current.get(key) == Some(value));
+            self.config.labels =
+                Labels::new(unchanged.flat_map(|(key, value)| Label::new(key, value)))
+                    .map_err(anyhow::Error::from)?;
+        }
         let stopped = daemon.stop(reason).await;
         match ended? {
             ExitReason::Removed if self.is_ephemeral() => self.prepare_next_join(),
@@ -193,6 +204,19 @@ impl EmbeddedDaemon {
         let listeners = Listeners::open(config, control).await?;
         let is_new = store.identity()?.is_none();
         let may_found = !member::may_join(config);
+        // Unlike a service at a boot, a program must not wait for ever.
+        if is_new
+            && may_found
+            && timeout(
+                embedding.join_timeout,
+                address::choose(config, sockets.addr, (NodeId::CLUSTER, &[])),
+            )
+            .await
+            .is_err()
+        {
+            let message = "this host has no address for other nodes, or its advertised name has none: set --listen, for example to 127.0.0.1:0";
+            return Err(Failure::new(Code::TimedOut, message).into());
+        }
         let limit = if is_restart || may_found {
             Duration::MAX
         } else {

@@ -42,7 +42,7 @@ use crate::{
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// How long a node without a data directory waits until the members have noticed the end of its predecessor with the same name.
+/// The least time that a node without a data directory waits until the members have noticed the end of its predecessor with the same name.
 const NAME_FREE_WITHIN: Duration = Duration::from_secs(15);
 /// Time limit for the lookup of a seed's name.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
@@ -341,6 +341,7 @@ async fn join_seeds(
     let log = progress.begin(joining(config));
     let mut rng = clock::entropy();
     let started = Instant::now();
+    let name_free_within = NAME_FREE_WITHIN.max(config.membership.suspect_for * 4);
     loop {
         let seeds = resolve(&config.join, &log).await;
         let joined = join::join_logged(&seeds, (newcomer, token), LOG_EVERY, &mut rng, &log);
@@ -355,7 +356,7 @@ async fn join_seeds(
                 }
             }
             Err(JoinError::Refused(JoinRefusal::NameTaken { .. }))
-                if newcomer.node.is_ephemeral() && started.elapsed() < NAME_FREE_WITHIN =>
+                if newcomer.node.is_ephemeral() && started.elapsed() < name_free_within =>
             {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }

@@ -74,7 +74,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how long the node retries its seeds. The default is 30 s.
+    /// Sets how long the node retries its seeds, or waits for an address of the host. The default is 30 s.
     pub fn join_timeout(mut self, limit: Duration) -> Self {
         self.embedding.join_timeout = limit;
         self

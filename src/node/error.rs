@@ -63,6 +63,19 @@ const EXACT_KINDS: [(Code, ErrorKind); 10] = [
     (Code::Removed, ErrorKind::Removed),
 ];
 
+/// The flags in the remedies of the daemon, and the methods of the builder that replace them.
+const SETTINGS: [(&str, &str); 7] = [
+    ("--join HOST:PORT --token TOKEN", "`join`"),
+    ("--join", "`join`"),
+    ("--listen", "`listen`"),
+    ("--advertise", "`advertise`"),
+    ("--name", "`name`"),
+    ("--data-dir", "`data_dir`"),
+    ("--socket", "`control_socket`"),
+];
+/// Where a remedy begins that the library does not have.
+const MISSING_REMEDIES: [&str; 2] = [", or add --replace", ", or use --force"];
+
 impl Error {
     /// Returns the class of the error.
     pub fn kind(&self) -> ErrorKind {
@@ -80,6 +93,20 @@ impl Error {
             message: message.to_string(),
             owner: None,
         }
+    }
+
+    /// Adapts the remedy in the error of a start or a leave.
+    pub(crate) fn without_flags(mut self) -> Self {
+        for (flag, method) in SETTINGS {
+            self.message = self.message.replace(flag, method);
+        }
+        if let Some(end) = MISSING_REMEDIES
+            .iter()
+            .find_map(|remedy| self.message.find(remedy))
+        {
+            self.message.truncate(end);
+        }
+        self
     }
 
     pub(crate) fn invalid(message: impl Display) -> Self {

@@ -141,13 +141,14 @@ impl Network {
     pub async fn join(&self, endpoint: &str) -> Result<Endpoint, Error> {
         let name = Name::new(endpoint)?;
         self.call(async move |api, network| {
-            let endpoints = &api.controller().endpoints;
-            match endpoints.create(network.as_str(), name.clone(), None).await {
-                Ok(_) | Err(ControllerError::EndpointExists { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+            // The task also completes or reverts the join if the caller stops waiting.
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "it ends with the runtime of the node"
+            )]
+            let joined = tokio::spawn(create_and_join(api, network, name)).await;
             Ok(Endpoint::of(
-                &endpoints.join(network.as_str(), name.as_str()).await?,
+                &joined.map_err(|error| Error::new(ErrorKind::Other, error))??,
             ))
         })
         .await
@@ -221,6 +222,23 @@ impl Network {
         let name = self.name.clone();
         self.runtime.call(move |api| work(api, name)).await
     }
+}
+
+async fn create_and_join(
+    api: LocalApi,
+    network: Name,
+    name: Name,
+) -> Result<EndpointView, ControllerError> {
+    let endpoints = &api.controller().endpoints;
+    let is_new = match endpoints.create(network.as_str(), name.clone(), None).await {
+        Err(ControllerError::EndpointExists { .. }) => false,
+        created => created.map(|_| true)?,
+    };
+    let joined = endpoints.join(network.as_str(), name.as_str()).await;
+    if joined.is_err() && is_new {
+        endpoints.remove(network.as_str(), name.as_str()).await?;
+    }
+    joined
 }
 
 async fn find_or_create(

@@ -160,7 +160,10 @@ impl Node {
         if self.id().is_ephemeral() {
             return self.stop().await;
         }
-        self.runtime.call(leave).await?;
+        self.runtime
+            .call(leave)
+            .await
+            .map_err(Error::without_flags)?;
         self.stopped().await
     }
 

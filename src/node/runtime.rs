@@ -80,7 +80,7 @@ pub(crate) async fn start(
             .is_ok()
         {
             let ended = runtime.block_on(Box::pin(embedding.run(config, &states, &stopped)));
-            result.get_or_init(|| ended.map_err(Error::from));
+            result.get_or_init(|| ended.map_err(|error| Error::from(error).without_flags()));
         }
     };
     let failed = |error| {

@@ -126,6 +126,10 @@ impl NodeRemoval {
             if !raft.transfer_leadership(node).await {
                 return Err(ControllerError::NoLeader);
             }
+            if !keep_token && node.is_ephemeral() {
+                // It joins again as soon as it learns of its removal. The second token is one that it cannot have requested.
+                self.authorities.rotate_token().await?;
+            }
             propose(&self.raft, Action::RemoveMember { node }).await?;
             tracing::info!(%node, "node removed from the cluster");
             self.exclude_node(node).await?;

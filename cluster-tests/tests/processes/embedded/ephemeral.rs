@@ -4,12 +4,15 @@ use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Cluster, Observation, Release, until_within};
 use nix::sys::signal::Signal;
 use weft::{
-    api::{client::Client, http::types::MemberState},
-    node::Change,
+    api::{
+        client::Client,
+        http::{cluster::VoterRole, types::MemberState},
+    },
+    node::{Change, ErrorKind},
 };
 
 use super::{DEADLINE, joining, local, next, worker::Worker};
-use crate::WEFT;
+use crate::{WEFT, tables::succeed};
 
 #[tokio::test]
 async fn readme_example_in_three_processes_outlives_its_founder() -> anyhow::Result<()> {
@@ -31,7 +34,7 @@ async fn readme_example_in_three_processes_outlives_its_founder() -> anyhow::Res
     let client = Client::new(socket);
     until_within(DEADLINE, "three nodes vote", async || {
         let mut voters = client.voters().await?.nodes;
-        voters.retain(|node| ["leader", "voter"].contains(&node.role.as_str()));
+        voters.retain(|node| [VoterRole::Leader, VoterRole::Voter].contains(&node.role));
         Ok(Observation::when(voters.len() == 3, || {
             format!("{voters:?}")
         }))
@@ -81,6 +84,46 @@ async fn restarted_program_gets_the_name_of_its_killed_predecessor() -> anyhow::
 
     assert_ne!(successor.id(), entry.owner());
     Ok(())
+}
+
+#[tokio::test]
+async fn removed_node_returns_with_its_current_labels_until_the_token_is_replaced()
+-> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let client = cluster[0].client();
+    let builder = local()
+        .name("w")
+        .label("kept", "1")
+        .label("changed", "1")
+        .label("removed", "1");
+    let node = builder
+        .join(client.status().await?.address, client.token().await?.token)
+        .start()
+        .await?;
+    node.set_label("changed", "2").await?;
+    node.remove_label("removed").await?;
+    let first = node.id();
+
+    succeed(&cluster[0], "node rm w --keep-token").await?;
+
+    until_within(DEADLINE, "the node joins again", async || {
+        Ok(Observation::when(node.id() != first, String::new))
+    })
+    .await?;
+    let own = node
+        .members()
+        .await?
+        .into_iter()
+        .find(|member| member.id == node.id())
+        .context("not listed")?;
+    assert_eq!(
+        format!("{:?}", own.labels),
+        r#"{"changed": "2", "kept": "1"}"#
+    );
+    succeed(&cluster[0], "node rm w").await?;
+    let ended = tokio::time::timeout(DEADLINE, node.stopped()).await?;
+    assert_eq!(ended.map_err(|error| error.kind()), Err(ErrorKind::Removed));
+    cluster.end().await
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Nodes inside a program.
 
+mod drivers;
 mod ephemeral;
-mod ipam;
 mod process;
 mod worker;
 
@@ -40,7 +40,8 @@ async fn members_and_entries_of_another_node_come_and_go() -> anyhow::Result<()>
         [Change::Put(entry.clone()), Change::Synced]
     );
     assert_eq!(table.page("", Some(b"a"), 5).await?, table.list("b").await?);
-    let refused = table.put("a", "3").await.unwrap_err();
+    let refused = table.put_all([("c", "3"), ("a", "3")]).await.unwrap_err();
+    assert!(refused.to_string().starts_with("key \"a\": "), "{refused}");
     assert_eq!(
         (refused.kind(), refused.owner()),
         (ErrorKind::NotOwner, Some(second.id()))
@@ -163,6 +164,7 @@ async fn each_mistake_has_its_kind() -> anyhow::Result<()> {
     ] {
         let error = builder.start().await.unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
+        assert!(!error.to_string().contains("--"), "{error}");
     }
     for (name, driver, kind) in [
         ("app", "null", ErrorKind::AlreadyExists),

@@ -37,6 +37,23 @@ async fn ended_nodes_leave_the_process_as_it_was() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs root"]
+async fn start_on_a_host_without_an_address_ends_with_an_error() -> anyhow::Result<()> {
+    // Only for the thread of this test, and those that it starts.
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
+
+    let start = weft::node::Node::builder()
+        .join_timeout(std::time::Duration::from_millis(200))
+        .start();
+
+    let error = tokio::time::timeout(super::DEADLINE, start)
+        .await?
+        .unwrap_err();
+    assert!(error.to_string().contains("no address"), "{error}");
+    Ok(())
+}
+
 async fn start_and_end_nodes() -> anyhow::Result<()> {
     setrlimit(
         Resource::RLIMIT_NOFILE,
