@@ -46,7 +46,13 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
     assert!(report["calls"]["create endpoint"]["ok"].as_u64() > Some(50));
     assert!(report["writes"].as_u64() > Some(50));
     assert!(report["driver_events"].as_u64() > Some(10));
-    for cases in ["reads", "moved_watches", "demands"] {
+    for cases in [
+        "reads",
+        "moved_watches",
+        "demands",
+        "expiring_entries",
+        "endpoint_entries",
+    ] {
         assert!(report["judged"][cases].as_u64() > Some(0), "{cases}");
     }
     assert!(report["abandoned_requests"].as_u64() > Some(10));
