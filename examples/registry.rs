@@ -48,7 +48,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     show_next(&mut instances).await?;
     show_next(&mut instances).await?;
 
-    println!("One whose node stops:");
+    println!("One on a node that stops:");
     second
         .network("shop")
         .await?

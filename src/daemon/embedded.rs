@@ -1,4 +1,4 @@
-//! The daemon as a part of another program. It has no data plane and no plugins, and changes nothing for its process.
+//! The daemon as a part of another program. It has no data plane and no plugins, and changes no process-wide state.
 //!
 //! Where `weft up` replaces its process, as after a change of the host's address, an embedded daemon starts its parts again.
 

@@ -138,7 +138,7 @@ impl Table {
         Ok(found.await?.map(Entry::of))
     }
 
-    /// Lists the entries whose keys have a prefix, ordered by key. The prefix `""` selects all.
+    /// Lists the entries with a key prefix, ordered by key. The prefix `""` selects all.
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<Entry>, Error> {
         self.page(prefix, None, usize::MAX).await
     }

@@ -372,7 +372,7 @@ impl Client {
         self.get(&table_uri(network, table)).await
     }
 
-    /// Requests at most `limit` entries whose keys have a prefix and are greater than `after`. Both may be empty.
+    /// Requests at most `limit` entries with a key prefix, after the key `after`. Both may be empty.
     pub async fn entries_page(
         &self,
         network: &str,

@@ -98,7 +98,7 @@ impl TemporaryEntries {
         index.by_deadline.retain(|(_, place)| place.0 != network);
     }
 
-    /// Waits for entries whose deadline has passed, and returns each once. They may be renewed before the caller has the lock. Cancel-safe.
+    /// Waits for expired entries, and returns each once. They may be renewed before the caller has the lock. Cancel-safe.
     pub(crate) async fn next_due(&self) -> Vec<Place> {
         loop {
             let first = self.index().first_deadline();

@@ -1,4 +1,4 @@
-//! Removes the entries whose TTL has ended. Other nodes receive an ordinary deletion.
+//! Removes expired entries. Other nodes receive an ordinary deletion.
 //!
 //! A running node measures a TTL with the monotonic clock. Only a start needs the wall clock.
 
@@ -83,7 +83,7 @@ impl EntryExpiry {
         Ok(entries)
     }
 
-    /// Runs until the node stops. A network whose lock is busy does not delay the others.
+    /// Runs until the node stops. A locked network does not delay the others.
     pub(crate) async fn run(self: Arc<Self>) -> Result<(), Stopped> {
         // The networks with a running removal, and their entries that have become due meanwhile.
         let mut waiting = BTreeMap::<NetworkId, Vec<Place>>::new();

@@ -1,4 +1,4 @@
-//! A node changes nothing for its process, and leaves nothing behind.
+//! A node changes no process-wide state, and releases its threads, ports and files.
 
 use std::{
     env, fs,

@@ -27,7 +27,7 @@ impl NetworkListing {
             .filter(move |(name, _)| only.is_none_or(|only| only == *name))
     }
 
-    /// Returns the visible entries of one table or of all, whose keys have a prefix.
+    /// Returns the visible entries with a key prefix, in one table or in all.
     pub fn entries<'a>(
         &'a self,
         only: Option<&'a TableName>,
@@ -37,7 +37,7 @@ impl NetworkListing {
             .flat_map(|(table, _)| self.entries_after(table, prefix, None))
     }
 
-    /// Returns the visible entries of a table whose keys have a prefix and are greater than `after`, ordered by key.
+    /// Returns the visible entries of a table with a key prefix, after the key `after`, ordered by key.
     pub fn entries_after<'a>(
         &'a self,
         table: &'a TableName,

@@ -1,7 +1,7 @@
 //! The checks "expiry" and "endpoint entries": an entry vanishes on all nodes at the end of its lifetime, and not before.
 //!
 //! Before each round, every node writes entries that must outlast the faults. During the faults, it keeps writing entries with a short
-//! TTL, and entries of an endpoint that leaves and joins again. Only keys whose end is certain are judged.
+//! TTL, and entries of an endpoint that leaves and joins again. Only confirmed writes are judged.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -132,12 +132,12 @@ impl LifetimeClients {
                     .map(|entry| text(&entry.key)),
             );
             if let Some(key) = keys.intersection(gone).next() {
-                bail!("the table {table} on {name} has the key {key}, whose lifetime has ended");
+                bail!("the table {table} on {name} has the key {key} after its lifetime");
             }
             for owner in staying {
                 ensure!(
                     keys.contains(&owner.name),
-                    "the table {table} on {name} lacks the key {}, whose lifetime has not ended",
+                    "the table {table} on {name} lacks the key {} during its lifetime",
                     owner.name
                 );
             }
