@@ -32,7 +32,8 @@ pub fn successor(
         cert_der: cert_der.to_vec(),
         key_der: key_der.0.clone().into(),
     };
-    let (node, key) = (NodeId::random(&mut clock::entropy()), NodeKey::generate()?);
+    let node = NodeId::generate(&mut clock::entropy(), false);
+    let key = NodeKey::generate()?;
     let admission = NodeAdmission {
         node,
         name: header.name.clone(),
