@@ -7,7 +7,7 @@
 //!   resource use of idle nodes.
 //! - `src/bin/large-cluster`: up to 250 real daemons in network namespaces, beside Serf.
 //!
-//! `docs/performance.md` contains the results that users need.
+//! `docs/reference/performance.md` contains the results that users need.
 
 pub mod corpus;
 pub mod process;

@@ -49,11 +49,11 @@ async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()
     Ok(())
 }
 
-/// Runs the commands of `docs/experiments.md` with four nodes, outside of the repository.
+/// Runs the commands of `docs/guides/experiments.md` with four nodes, outside of the repository.
 #[tokio::test]
 #[ignore = "needs Docker and Compose"]
 async fn installed_program_starts_measures_and_removes_a_cluster() -> anyhow::Result<()> {
-    let page = include_str!("../../docs/experiments.md");
+    let page = include_str!("../../docs/guides/experiments.md");
     let section = page.split("## Compose cluster").nth(1);
     let block = section.and_then(|text| text.split("```").nth(1)?.strip_prefix("sh\n"));
     let commands = block

@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn docs_list_every_membership_setting_with_its_limits() {
-        let guide = include_str!("../../docs/membership.md");
+        let guide = include_str!("../../docs/internals/membership.md");
         let profiles = [
             MembershipConfig::lan(),
             MembershipConfig::wan(),

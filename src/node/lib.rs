@@ -30,7 +30,7 @@
 //! of which every node has a copy. An entry belongs to the node that wrote it, and vanishes on all nodes when that one fails.
 //!
 //! The node runs on threads of its own, so its futures work with any executor, and a busy program is not reported as down. It logs
-//! through `tracing`. The pages `docs/library.md` and `docs/tables.md` in the repository have the guarantees and the limits.
+//! through `tracing`. The pages `docs/guides/library.md` and `docs/reference/tables.md` in the repository have the guarantees and the limits.
 
 mod builder;
 mod error;

@@ -46,7 +46,7 @@ pub struct PluginCapability(&'static str);
 impl PluginCapability {
     /// Network driver: libnetwork's remote driver protocol.
     pub const NETWORK_DRIVER: Self = Self("NetworkDriver");
-    /// Network driver that also exchanges table entries with other nodes, see `docs/drivers.md`.
+    /// Network driver that also exchanges table entries with other nodes, see `docs/reference/drivers.md`.
     pub const TABLE_DRIVER: Self = Self("weft.TableDriver/1.0");
     /// IPAM driver: allocates pools and addresses with libnetwork's remote IPAM protocol.
     pub const IPAM_DRIVER: Self = Self("IpamDriver");

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/three-servers.md` as printed, while a client sends requests.
+//! Runs the commands of `docs/guides/three-servers.md` as printed, while a client sends requests.
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 
 use super::{WEFT, traefik::import_traefik};
 
-const PAGE: &str = include_str!("../../../docs/three-servers.md");
+const PAGE: &str = include_str!("../../../docs/guides/three-servers.md");
 /// Gives a host its own configuration file, a `systemctl` that starts the daemon, and a `reboot` that the test completes.
 const PREPARE: &str = r#"
 mkdir -p etc work; mount -t overlay etc -o "lowerdir=/etc,upperdir=$PWD/etc,workdir=$PWD/work" /etc

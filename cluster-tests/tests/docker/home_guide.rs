@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/home-and-rented.md` as printed, with a router in front of one host.
+//! Runs the commands of `docs/guides/home-and-rented.md` as printed, with a router in front of one host.
 
 use anyhow::{Context, bail, ensure};
 use cluster_tests::{
@@ -11,7 +11,7 @@ use super::{
     guide::{prepare, run},
 };
 
-const PAGE: &str = include_str!("../../../docs/home-and-rented.md");
+const PAGE: &str = include_str!("../../../docs/guides/home-and-rented.md");
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and curl"]

@@ -166,7 +166,7 @@ async fn public_names_below_a_network_name_resolve(host: &EngineHost) -> anyhow:
     Ok(())
 }
 
-/// With a second DNS server, as docs/dns.md recommends it.
+/// With a second DNS server, as docs/reference/dns.md recommends it.
 async fn public_names_resolve_while_the_daemon_is_stopped(
     host: &mut EngineHost,
     tasks: &mut JoinSet<()>,

@@ -1,4 +1,4 @@
-//! The Compose file and the update commands of `docs/services.md`, on three hosts.
+//! The Compose file and the update commands of `docs/guides/services.md`, on three hosts.
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 
 use super::{WEFT, step};
 
-const PAGE: &str = include_str!("../../../docs/services.md");
+const PAGE: &str = include_str!("../../../docs/guides/services.md");
 /// Sends requests to two nodes and to the address of the service, and prints one line for each.
 const LOAD: &str = r#"for _ in $(seq 50); do
     for node in $NODES; do timeout 10 busybox wget -qO- "http://$node:8080/" 2>&1 || echo lost; done

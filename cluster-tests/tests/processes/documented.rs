@@ -9,7 +9,7 @@ use crate::WEFT;
 
 #[test]
 fn sim_prints_the_documented_output() -> anyhow::Result<()> {
-    let page = include_str!("../../../docs/performance.md");
+    let page = include_str!("../../../docs/reference/performance.md");
     let example = page.split("```sh\nweft sim ").nth(1);
     let example = example.context("the page has no example")?;
     let options = example.lines().next().unwrap_or_default();
@@ -26,7 +26,7 @@ fn sim_prints_the_documented_output() -> anyhow::Result<()> {
     let printed = String::from_utf8(ran.stdout)?;
     ensure!(
         documented == Some(printed.as_str()),
-        "docs/performance.md must show this output:\n{printed}"
+        "docs/reference/performance.md must show this output:\n{printed}"
     );
     Ok(())
 }
@@ -52,7 +52,7 @@ async fn deprecated_docker_setup_works_and_warns_except_with_json() -> anyhow::R
 
 #[test]
 fn tutorial_quotes_the_example_driver() {
-    let page = include_str!("../../../docs/driver-tutorial.md");
+    let page = include_str!("../../../docs/guides/driver-tutorial.md");
     let driver = include_str!("../../../docs/examples/drivers/routed.py");
     let unindented = driver.replace("\n    ", "\n");
 

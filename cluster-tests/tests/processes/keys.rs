@@ -104,7 +104,7 @@ fn manual_has_the_table_of_keys() {
     let table = format!("|---|\n{}\n", String::from_iter(rows));
 
     assert!(
-        include_str!("../../../docs/labels.md").contains(&table),
-        "docs/labels.md must have these rows:\n{table}"
+        include_str!("../../../docs/reference/labels.md").contains(&table),
+        "docs/reference/labels.md must have these rows:\n{table}"
     );
 }

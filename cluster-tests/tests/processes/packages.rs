@@ -78,7 +78,7 @@ fn unit_has_no_setting_that_implies_a_mount_namespace() {
 
 #[test]
 fn installation_guide_has_the_unit_of_the_packages() {
-    assert!(include_str!("../../../docs/installation.md").contains(UNIT));
+    assert!(include_str!("../../../docs/guides/installation.md").contains(UNIT));
 }
 
 #[test]

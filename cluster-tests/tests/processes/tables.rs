@@ -1,4 +1,4 @@
-//! The guarantees in `docs/tables.md`.
+//! The guarantees in `docs/reference/tables.md`.
 
 use std::time::Duration;
 
@@ -344,7 +344,7 @@ async fn each_route_refuses_the_parameters_of_other_routes() -> anyhow::Result<(
 #[ignore = "needs curl"]
 async fn example_of_the_manual_prints_the_documented_output() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 2).await?;
-    let example = section(include_str!("../../../docs/tables.md"), "Example")?;
+    let example = section(include_str!("../../../docs/reference/tables.md"), "Example")?;
     let socket = cluster[0].client().socket().to_string_lossy();
     let script = blocks(example, "sh").join("echo\n");
     let mut shell = Command::new("sh");

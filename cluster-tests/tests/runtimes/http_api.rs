@@ -8,7 +8,7 @@ use weft::api::http::types::Status;
 
 use super::{WEFT, code_block, logged_url, require, shell};
 
-const PAGE: &str = include_str!("../../../docs/http-api.md");
+const PAGE: &str = include_str!("../../../docs/reference/http-api.md");
 const CLIENT: &str = "--cert client.pem --key client.key";
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{WEFT, code_block, logged_url, require, shell};
 
-const PAGE: &str = include_str!("../../../docs/metrics.md");
+const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
 const ALERTS: &str = include_str!("../../../packaging/monitoring/alerts.yml");
 const ALERT_TESTS: &str = include_str!("../../../packaging/monitoring/alerts.test.yml");

@@ -11,7 +11,7 @@ use weft::api::http::types::EndpointState;
 
 use super::{WEFT, code_block, endpoint, require};
 
-const PAGE: &str = include_str!("../../../docs/runtimes.md");
+const PAGE: &str = include_str!("../../../docs/guides/runtimes.md");
 const IPXE: &str = "/usr/lib/ipxe/ipxe.lkrn";
 const GUEST: &str = "#!ipxe
 set net0/ip 10.0.0.50

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A routed network driver for hosts on one link: routed.py SOCKET. docs/driver-tutorial.md explains it."""
+"""A routed network driver for hosts on one link: routed.py SOCKET. docs/guides/driver-tutorial.md explains it."""
 
 import base64
 import errno

@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn docs_list_every_counter_and_reason() {
-        let page = include_str!("../../../docs/metrics.md");
+        let page = include_str!("../../../docs/reference/metrics.md");
         let mut stats = NodeStats::default();
         stats.negotiated.insert(1, 1);
         stats.netdb.faulty.insert(NodeId(1), 1);
@@ -192,13 +192,19 @@ mod tests {
 
         for count in of(&node, &streams) {
             let metric = format!("`weft_{}`", count.name);
-            assert!(page.contains(&metric), "docs/metrics.md lacks {metric}");
+            assert!(
+                page.contains(&metric),
+                "docs/reference/metrics.md lacks {metric}"
+            );
             let reason = count
                 .reason
                 .filter(|_| CounterSample::label(count.name) == "reason");
             if let Some(reason) = reason {
                 let row = format!("`{reason}`");
-                assert!(page.contains(&row), "docs/metrics.md lacks {metric} {row}");
+                assert!(
+                    page.contains(&row),
+                    "docs/reference/metrics.md lacks {metric} {row}"
+                );
             }
         }
     }

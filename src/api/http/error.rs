@@ -203,11 +203,14 @@ mod tests {
 
     #[test]
     fn docs_list_every_code() {
-        let page = include_str!("../../../docs/http-api.md");
+        let page = include_str!("../../../docs/reference/http-api.md");
 
         for code in Code::ALL {
             let word = format!("`{}`", code.as_str());
-            assert!(page.contains(&word), "docs/http-api.md lacks {word}");
+            assert!(
+                page.contains(&word),
+                "docs/reference/http-api.md lacks {word}"
+            );
         }
     }
 

@@ -183,11 +183,11 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
-        let page = include_str!("../../../docs/metrics.md");
+        let page = include_str!("../../../docs/reference/metrics.md");
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         for metric in types.filter_map(|line| line.split(' ').next()) {
             let is_there = page.contains(&format!("`{metric}`"));
-            assert!(is_there, "docs/metrics.md lacks {metric}");
+            assert!(is_there, "docs/reference/metrics.md lacks {metric}");
         }
     }
 

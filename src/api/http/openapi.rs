@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn operations_have_unique_ids_and_are_in_the_docs() {
-        let page = include_str!("../../../docs/http-api.md");
+        let page = include_str!("../../../docs/reference/http-api.md");
         let mut ids = BTreeSet::new();
 
         let document = table().document();
@@ -268,7 +268,10 @@ mod tests {
         for (path, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
                 let row = format!("| `{} {path}` |", method.to_uppercase());
-                assert!(page.contains(&row), "docs/http-api.md lacks {row}");
+                assert!(
+                    page.contains(&row),
+                    "docs/reference/http-api.md lacks {row}"
+                );
                 assert!(ids.insert(operation["operationId"].as_str()), "{row}");
             }
         }

@@ -74,7 +74,7 @@ kept: networks, leases, members. The join token is replaced. The other voters ar
 them; a removed voter that starts again with its old data reports this and exits. Networks that only the lost voters had committed \
 are lost. Without --yes the command only prints what it would do, and the term and entry at which this node's log ends. Of \
 several survivors choose the one with the greatest term, and of equal terms the greatest entry: a longer log of an older term can \
-lack committed changes. docs/operations.md describes the complete procedure.
+lack committed changes. docs/guides/operations.md describes the complete procedure.
 
 Examples:
   weft cluster recover --data-dir /var/lib/weft

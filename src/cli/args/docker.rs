@@ -12,7 +12,7 @@ pub(crate) enum DockerCommand {
     /// Deprecated: add Weft's DNS server to `dns` in the configuration of the Docker engine
     #[command(after_help = "\
 Containers resolve names without this command on Linux 5.12 or later. On an older kernel, set `dns` in the engine's daemon.json \
-yourself, as docs/dns.md describes.
+yourself, as docs/reference/dns.md describes.
 
 Without --yes the change is only shown. The other settings in the file are kept. Existing DNS servers stay in the list after \
 Weft's, and answer while the Weft daemon is stopped. Restart the engine to apply the change.

@@ -1,6 +1,6 @@
 //! The table-driver protocol, `weft.TableDriver/1.0`: tables, entries and events.
 //!
-//! It is described for authors of plugins in `docs/drivers.md`.
+//! It is described for authors of plugins in `docs/reference/drivers.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

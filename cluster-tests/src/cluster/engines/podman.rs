@@ -28,7 +28,7 @@ done";
 impl EngineHost {
     /// Configures Podman, and imports the image of the tests.
     pub async fn install_podman(&self) -> anyhow::Result<()> {
-        let page = include_str!("../../../../docs/runtimes.md").lines();
+        let page = include_str!("../../../../docs/guides/runtimes.md").lines();
         let link: Vec<&str> = page
             .filter(|line| line.contains("libexec/netavark") && !line.contains('`'))
             .collect();

@@ -1,4 +1,4 @@
-//! Each kind of client reaches both ports, and the server sees its address, unless `docs/services.md` lists it as replaced.
+//! Each kind of client reaches both ports, and the server sees its address, unless `docs/guides/services.md` lists it as replaced.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 

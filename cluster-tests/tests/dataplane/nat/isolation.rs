@@ -1,4 +1,4 @@
-//! The table "Relays" in `docs/security.md`: each cell is tested with real packets.
+//! The table "Relays" in `docs/reference/security.md`: each cell is tested with real packets.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
@@ -10,7 +10,7 @@ use cluster_tests::cluster::{
 use super::connect_homes;
 use crate::{Traffic, WEFT};
 
-const PAGE: &str = include_str!("../../../../docs/security.md");
+const PAGE: &str = include_str!("../../../../docs/reference/security.md");
 /// The hosts. The last two are no members.
 const RELAY: usize = 0;
 const TARGET: usize = 1;

@@ -1,4 +1,4 @@
-//! The rows of the table "Differences from a bridge" in `docs/docker.md`, each with the differences that it explains.
+//! The rows of the table "Differences from a bridge" in `docs/guides/docker.md`, each with the differences that it explains.
 
 use hickory_proto::rr::RecordType;
 
@@ -180,7 +180,7 @@ impl Difference<'_> {
 
 #[test]
 fn table_in_the_documentation_has_exactly_these_rows() {
-    let page = include_str!("../../../../docs/docker.md").lines();
+    let page = include_str!("../../../../docs/guides/docker.md").lines();
     let section = page.skip_while(|line| *line != "## Differences from a bridge");
     let table = section.skip_while(|line| !line.starts_with("|---")).skip(1);
 

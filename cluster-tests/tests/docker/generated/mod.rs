@@ -1,4 +1,4 @@
-//! A container notices no difference between a bridge and Weft, except those in `docs/docker.md`.
+//! A container notices no difference between a bridge and Weft, except those in `docs/guides/docker.md`.
 //!
 //! Each generated project runs twice: with bridges on one host, and with Weft on two. All containers get the same questions.
 

@@ -1,4 +1,4 @@
-//! The table "Access matrix" in `docs/security.md`: each cell is tried with real packets.
+//! The table "Access matrix" in `docs/reference/security.md`: each cell is tried with real packets.
 //!
 //! A new row needs a [`Target`], and a new socket of Weft needs a row.
 
@@ -15,7 +15,7 @@ use tokio::{sync::Mutex, task::unconstrained, time::sleep};
 
 use self::{lab::Lab, probes::Probe};
 
-const PAGE: &str = include_str!("../../../../docs/security.md");
+const PAGE: &str = include_str!("../../../../docs/reference/security.md");
 const HEADING: &str = "## Access matrix\n";
 
 /// A column of the table.

@@ -55,7 +55,7 @@ pub(super) fn list(lab: &Lab) -> anyhow::Result<Vec<Listener>> {
             for address in addresses {
                 let target = row(place, &address);
                 let target = target.with_context(|| {
-                    format!("docs/security.md has no row for {address:?} in {place:?}")
+                    format!("docs/reference/security.md has no row for {address:?} in {place:?}")
                 })?;
                 listeners.push(Listener {
                     target,

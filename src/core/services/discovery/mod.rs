@@ -41,7 +41,7 @@ pub struct LabelledEndpoint {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DiscoveryError {
     /// The label is unknown, or has an invalid value.
-    #[error("the label {0:?} is not supported, or has an invalid value; see docs/hosts.md")]
+    #[error("the label {0:?} is not supported, or has an invalid value; see docs/guides/hosts.md")]
     Label(String),
     /// No label has the port, or the service of a router.
     #[error("it needs the label {0}")]

@@ -1,4 +1,4 @@
-//! Tests of the table-driver protocol, which `docs/drivers.md` describes.
+//! Tests of the table-driver protocol, which `docs/reference/drivers.md` describes.
 
 use std::time::Duration;
 
