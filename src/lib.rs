@@ -328,4 +328,6 @@ pub use weft_lab::report;
 pub use self::{containers as runtimes, containers::docker, transport as runtime};
 
 #[cfg(test)]
+mod manual;
+#[cfg(test)]
 mod tidy;

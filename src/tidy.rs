@@ -1,5 +1,4 @@
-//! Checks of the source tree that neither Cargo nor Clippy can make: order of modules, module documentation, top level, and the
-//! files that the documentation names.
+//! Checks of the source tree that neither Cargo nor Clippy can make: order of modules, module documentation and top level.
 //!
 //! Cargo enforces which package may use which (see the `Cargo.toml` of each folder in `src`).
 
@@ -96,28 +95,6 @@ fn the_top_level_is_fixed() {
 }
 
 #[test]
-fn source_files_that_the_documentation_names_exist() {
-    let mut missing = Vec::new();
-    let mut count = 0;
-    for page in fs::read_dir(root().join("docs")).unwrap() {
-        let page = page.unwrap().path();
-        if page.extension().is_none_or(|extension| extension != "md") {
-            continue;
-        }
-        let text = fs::read_to_string(&page).unwrap();
-        let named = text.split('`').filter(|name| name.ends_with(".rs"));
-        for name in named {
-            count += 1;
-            if !root().join(name).is_file() {
-                missing.push(format!("{}: {name}", page.display()));
-            }
-        }
-    }
-    assert_eq!(missing, [""; 0]);
-    assert!(count > 0, "the architecture page names files");
-}
-
-#[test]
 fn readme_and_crates_show_the_example_that_the_gate_runs() {
     let read = |path| fs::read_to_string(root().join(path)).unwrap();
     let file = read("examples/workers.rs");
@@ -209,24 +186,30 @@ fn is_word(character: char) -> bool {
     character == '_' || character.is_alphanumeric()
 }
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Returns every Rust file in a folder of the repository, without build results.
 fn rust_files(folder: &str) -> Vec<PathBuf> {
+    let mut found = files(folder);
+    found.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    assert!(!found.is_empty(), "no Rust file in {folder}");
+    found
+}
+
+/// Returns every file in a folder of the repository, without build results.
+pub(crate) fn files(folder: &str) -> Vec<PathBuf> {
     fn collect(folder: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {
-                collect(&path, found);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
+            if !path.is_dir() {
                 found.push(path);
+            } else if !path.ends_with("target") && !path.ends_with("__pycache__") {
+                collect(&path, found);
             }
         }
     }
     let mut found = Vec::new();
     collect(&root().join(folder), &mut found);
-    assert!(!found.is_empty(), "no Rust file in {folder}");
     found
 }
