@@ -1,6 +1,10 @@
 //! Separates the labels that the user gave a container from those of its image. Docker and Podman list both in one map.
 //!
 //! **Invariant:** a label with the same key and value as in the image has no effect, unless it only turns other labels off.
+//!
+//! The labels of Compose count whenever Compose has created the container. The node stores the keys of a Docker container's own
+//! labels, so they survive the removal of its image. If the image was removed before the container first ran in a Weft network, no
+//! label counts.
 
 use std::collections::BTreeSet;
 

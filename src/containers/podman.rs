@@ -2,6 +2,9 @@
 //!
 //! `create` prepares Podman's description of a network, which Podman stores. `setup` and `teardown` attach and detach containers. Weft
 //! assigns the addresses.
+//!
+//! If a container ends without `teardown`, its endpoint is removed with its network namespace. If the daemon was not running then, it
+//! removes the endpoint 30 s after its start, or earlier if a new container needs the name or the address.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,6 @@
 //! Input of a CNI command: the network configuration, and `CNI_ARGS`.
+//!
+//! The configuration can also request addresses in `args.cni.ips`, and permissions with the key `weft.allow` in `args.cni.labels`.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 

@@ -2,6 +2,9 @@
 //!
 //! `VERSION` needs no daemon; other commands call the daemon of this host. Errors are returned as CNI error objects, so the
 //! runtime reports the reason instead of starting a container without a network.
+//!
+//! Weft's own error codes are 100 (the daemon refused), 101 (`CHECK` found a difference) and 102 (a plugin of the uplink failed).
+//! `GC` is not passed to the plugins of the uplink, because all networks share them.
 
 mod attachment;
 mod configuration;

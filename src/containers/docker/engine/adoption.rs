@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** containers can use a network of the engine only after its adoption, and get addresses of the cluster's network. So
 //! none gets an address of a subnet that has lost against the network of another host.
+//!
+//! A network of Compose is replaced only if all members confirm that it is unused: it has no running or stopped container, no table
+//! entry, no host and no service from a command. The new network keeps the encryption and the policy of the old network.
 
 use std::{collections::BTreeSet, time::Duration};
 

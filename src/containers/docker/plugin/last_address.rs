@@ -3,6 +3,8 @@
 //! Before Docker 29, a request for an address does not name the container, so [`StartingContainers`] searches it among the stopped ones.
 //!
 //! [`StartingContainers`]: crate::docker::engine::StartingContainers
+//!
+//! With these older engines, containers that start at the same time, as at a boot, may exchange their addresses.
 
 use std::net::IpAddr;
 
