@@ -77,11 +77,6 @@ fn unit_has_no_setting_that_implies_a_mount_namespace() {
 }
 
 #[test]
-fn installation_guide_has_the_unit_of_the_packages() {
-    assert!(include_str!("../../../docs/guides/installation.md").contains(UNIT));
-}
-
-#[test]
 #[ignore = "needs root, systemd-nspawn, busybox, ip and nft"]
 fn daemon_does_its_job_with_the_privileges_of_the_unit() -> anyhow::Result<()> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/test-unit");

@@ -1,5 +1,8 @@
 //! Checks the published ports of this host from outside: other members send probes through its firewall, and the rules show what happens
 //! to other senders.
+//!
+//! A restriction that may be intended is only a warning: a rate limit, a port that is closed to some senders or in one address family,
+//! and a firewall between the members. For UDP ports, and in a cluster of one node, only the rules are read.
 
 use std::{
     collections::BTreeSet,

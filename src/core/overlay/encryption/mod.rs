@@ -1,6 +1,8 @@
 //! Encrypted networks: their VXLAN packets pass through WireGuard.
 //!
 //! Each node has one WireGuard interface. Its address follows from the node id, and is the node's VTEP in all encrypted networks.
+//!
+//! Encryption cannot be turned off, so that outdated state cannot make a node send plain text.
 
 mod keys;
 

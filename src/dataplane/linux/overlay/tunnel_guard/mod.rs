@@ -3,6 +3,9 @@
 //! The source filter of a tunnel trusts the addresses of members. A host shares its address with its users, and with the containers and
 //! virtual machines that it masquerades; these guests can also forge that of another member. Only their own host can tell their packets
 //! from those of a tunnel. So each member has these rules, also without an endpoint, and they stay when its daemon ends.
+//!
+//! If a network with a new port is created while the daemon is away, the rules recognise forged packets to that port only by their
+//! VXLAN header.
 
 mod rules;
 
