@@ -1,4 +1,8 @@
 //! Suspects that can still refute (SWIM §4.2).
+//!
+//! Unlike in Lifeguard (Dadgar et al., 2018), confirmations by other nodes do not change the duration of a suspicion. In simulations
+//! with up to 30 % packet loss, waiting for them prevented no false detection, and delayed real detections by up to 1.3 s. Shortening a
+//! confirmed suspicion would leave a stalled member less time to refute.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,8 @@
 //! `weft bench`: asks the daemon to run a benchmark, and presents the result.
+//!
+//! The time of a join or leave starts before the operation, so it includes the kernel and the disk. An entry has arrived when a watcher
+//! in the other daemon has it, and a route when the overlay driver has changed the kernel. A name has arrived when the daemon would pass
+//! it to the DNS process; that message is not measured.
 
 mod conditions;
 mod html;
