@@ -2,6 +2,8 @@
 //!
 //! A Weft network connects containers with each other only. The configuration names the plugins, usually `bridge` and `portmap`. They
 //! are called like a separate chain (CNI specification, section 4).
+//!
+//! `DEL` needs `prevResult` to remove the firewall rules of the uplink.
 
 use std::{
     path::{Path, PathBuf},

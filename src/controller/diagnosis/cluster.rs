@@ -1,4 +1,7 @@
 //! The findings of all nodes.
+//!
+//! In a cluster of more than ten nodes, a tunnel gets further probes only if the first is lost, so a small packet loss can be
+//! missed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

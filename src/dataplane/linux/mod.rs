@@ -4,6 +4,10 @@
 //! **Invariants:** all links of a network are in its own namespace, so that its packets cannot appear in another
 //! network. All state can be read from the kernel: namespaces are found by their mounts, links by name and alias, and
 //! source filters by the names of their sets.
+//!
+//! The namespaces are mounted in `/run/weft/netns` by default, from the first endpoint of a network on the host to the last.
+//! The host's own namespace has the nftables tables `weft` (source filters), `weft-guard` (tunnel guard), `weft-host` (joined
+//! networks) and `weft-paths` (NAT), and the WireGuard interface `weft-wg`.
 
 mod dns;
 mod host;

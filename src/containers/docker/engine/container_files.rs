@@ -2,6 +2,8 @@
 //!
 //! The API opens only when the last container of a boot has started. The file of a container has the same fields as its inspection, apart
 //! from those of the host. It is no official interface, so a container without a readable file just waits for the API.
+//!
+//! Until the API opens, links and the results of health checks can be missing, and `gw_priority` has no effect on names.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

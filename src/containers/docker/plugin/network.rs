@@ -1,4 +1,7 @@
 //! Network driver protocol: Docker networks and the endpoints of their containers.
+//!
+//! Of the options of an endpoint, the engine itself applies `com.docker.network.endpoint.sysctls`. Weft ignores
+//! `com.docker.network.endpoint.ifname`.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 

@@ -8,6 +8,9 @@
 //! Without a leader, a node can allocate every address of its blocks that is free and past its cool-down. It cannot allocate a
 //! static address outside its blocks, lease or return blocks, use blocks from before a restart, or shorten a cool-down: a
 //! partitioned node does not know whether the other nodes have received the removal of the previous endpoint.
+//!
+//! After a restart without a leader, the controller can reuse the addresses of the node's removed endpoints. It reads them
+//! from the store, not from this pool.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -2,6 +2,8 @@
 //!
 //! The bridge passes all packets from and to backends to the IP layer, which tracks their connections. The first packet to a service
 //! selects a slot, and is translated to the backend of that slot. The client keeps its address.
+//!
+//! A backend that calls its own service and is selected sees the gateway as the client, so that its reply is translated too.
 
 use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 

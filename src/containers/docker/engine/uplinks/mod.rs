@@ -1,5 +1,8 @@
 //! What the engine's gateway bridge lacks, compared with a container's own bridge: IPv6, and the name `eth0`, which the rules of VPN
 //! servers and firewalls expect.
+//!
+//! The daemon must see the engine's sandboxes in `/run/docker/netns`, as it must to restore a deleted interface of a
+//! container. A daemon in a container of its own does not see them by default.
 
 mod ipv6;
 

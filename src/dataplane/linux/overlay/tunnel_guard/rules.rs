@@ -3,6 +3,9 @@
 //! A sender can pass several datagrams to the kernel as one buffer (UDP GSO), or move the VXLAN header to a second fragment. A rule then
 //! sees only the first part. So the sender drops by port, whatever the payload is. The buffer can also arrive whole, so the receiver tags
 //! each packet with the network that its first part names, and no other network accepts its frames.
+//!
+//! The rules set the priority of received VXLAN packets, and the mark of some forwarded packets. Other rules of the host see
+//! these values.
 
 use std::{
     collections::BTreeSet,
