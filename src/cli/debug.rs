@@ -219,10 +219,7 @@ fn show_membership(membership: &MembershipSettings) -> String {
 #[cfg(test)]
 mod tests {
     use weft_api::http::dataplane::{KernelObjectKind, LastReconciliation};
-    use weft_core::{
-        membership::{MembershipConfig, TUNABLES},
-        model::NetworkId,
-    };
+    use weft_core::model::NetworkId;
 
     use super::*;
 
@@ -273,29 +270,5 @@ mod tests {
                 "-"
             ]
         );
-    }
-
-    #[test]
-    fn docs_list_every_membership_setting_with_its_limits() {
-        let guide = include_str!("../../docs/internals/membership.md");
-        let profiles = [
-            MembershipConfig::lan(),
-            MembershipConfig::wan(),
-            MembershipConfig::local(),
-        ];
-        for setting in &TUNABLES {
-            let values = profiles
-                .each_ref()
-                .map(|config| setting.value(config).to_string());
-            let range = format!("{} to {}", setting.least, setting.most);
-            let row = format!(
-                "| `{}` | {} | {} | {} |",
-                setting.name,
-                values.join(" | "),
-                range.replace("off to on", "on or off"),
-                setting.description
-            );
-            assert!(guide.contains(&row), "{row}");
-        }
     }
 }

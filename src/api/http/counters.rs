@@ -170,10 +170,10 @@ mod tests {
     use weft_core::node::NodeStats;
 
     use super::*;
+    use crate::http::metric_help::HELP;
 
     #[test]
-    fn docs_list_every_counter_and_reason() {
-        let page = include_str!("../../../docs/reference/metrics.md");
+    fn help_describes_every_counter_and_reason() {
         let mut stats = NodeStats::default();
         stats.negotiated.insert(1, 1);
         stats.netdb.faulty.insert(NodeId(1), 1);
@@ -191,20 +191,14 @@ mod tests {
         };
 
         for count in of(&node, &streams) {
-            let metric = format!("`weft_{}`", count.name);
-            assert!(
-                page.contains(&metric),
-                "docs/reference/metrics.md lacks {metric}"
-            );
+            let help = HELP.iter().find(|(name, _)| *name == count.name);
+            let (name, text) = help.expect(count.name);
             let reason = count
                 .reason
                 .filter(|_| CounterSample::label(count.name) == "reason");
             if let Some(reason) = reason {
-                let row = format!("`{reason}`");
-                assert!(
-                    page.contains(&row),
-                    "docs/reference/metrics.md lacks {metric} {row}"
-                );
+                let mut words = text.split([' ', ',']);
+                assert!(words.any(|word| word == reason), "{name} lacks {reason}");
             }
         }
     }

@@ -90,7 +90,9 @@ pub struct LastReconciliation {
     pub ago_ms: u64,
     /// Duration in microseconds.
     pub took_us: u64,
-    /// Cause: `join`, `leave`, `event`, `settled`, `changed`, `underlay`, `clock`, `removal`.
+    /// Cause: `join` or `leave` (of an endpoint of this node), `event` (endpoints of other nodes changed), `settled` (the
+    /// initial state is complete), `changed` (another program probably changed the kernel state), `underlay` (the host's
+    /// network changed), `clock` (periodic check) or `removal` (of the network).
     pub why: String,
     /// Number of steps; `null` if it failed.
     pub steps: Option<u64>,

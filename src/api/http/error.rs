@@ -10,20 +10,22 @@ use serde::{Deserialize, Serialize};
 use weft_core::model::{NodeId, printable};
 
 macro_rules! codes {
-    ($($(#[$doc:meta])* $code:ident = $word:literal, $status:ident, $exit:ident;)*) => {
+    ($($(#[$doc:meta])+ $code:ident = $word:literal, $status:ident, $exit:ident;)*) => {
         /// Error code. Clients read an unknown code of a newer version as `failed`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
         pub enum Code {
-            $($(#[$doc])* #[serde(rename = $word)] $code,)*
-            /// Any other error.
+            $(
+                $(#[$doc])+
+                #[doc = concat!("HTTP status: `", stringify!($status), "`.")]
+                #[serde(rename = $word)]
+                $code,
+            )*
+            /// Any other error. HTTP status: `INTERNAL_SERVER_ERROR`.
             #[serde(rename = "failed", other)]
             Failed,
         }
 
         impl Code {
-            #[cfg(test)]
-            const ALL: &[Self] = &[$(Self::$code,)* Self::Failed];
-
             /// Returns the value in JSON.
             pub fn as_str(self) -> &'static str {
                 match self {
@@ -72,7 +74,7 @@ pub enum Exit {
 }
 
 codes! {
-    /// The request is malformed.
+    /// The JSON, query or path of the request is malformed.
     BadRequest = "bad_request", BAD_REQUEST, Usage;
     /// A name, key, value, prefix or option is invalid.
     Invalid = "invalid", UNPROCESSABLE_ENTITY, Usage;
@@ -100,11 +102,11 @@ codes! {
     CertificateExpired = "certificate_expired", GONE, Conflict;
     /// A network of that name exists.
     NetworkExists = "network_exists", CONFLICT, Conflict;
-    /// The network has endpoints.
+    /// The network has endpoints, or a node prevents its encryption.
     NetworkInUse = "network_in_use", CONFLICT, Conflict;
     /// An endpoint of that name exists.
     EndpointExists = "endpoint_exists", CONFLICT, Conflict;
-    /// The endpoint is not in a state that allows it.
+    /// The host is not in the network, must stay in it, or has another address there.
     EndpointState = "endpoint_state", CONFLICT, Conflict;
     /// A service of that name exists.
     ServiceExists = "service_exists", CONFLICT, Conflict;
@@ -112,7 +114,7 @@ codes! {
     NotInEffect = "not_in_effect", CONFLICT, Conflict;
     /// The key exists.
     EntryExists = "entry_exists", CONFLICT, Conflict;
-    /// Another node wrote the entry.
+    /// Another node owns the entry or the endpoint.
     NotOwner = "not_owner", CONFLICT, Conflict;
     /// The subnet, address or VNI is taken.
     InUse = "in_use", CONFLICT, Conflict;
@@ -132,7 +134,7 @@ codes! {
     NoSuchPlugin = "no_such_plugin", NOT_FOUND, NotFound;
     /// The cluster has no leader.
     NoLeader = "no_leader", SERVICE_UNAVAILABLE, Unavailable;
-    /// The node is starting, or has not attached to the network yet.
+    /// The node is starting, or has not set up or synced the network yet.
     NotReady = "not_ready", SERVICE_UNAVAILABLE, Unavailable;
     /// Too many requests.
     Busy = "busy", SERVICE_UNAVAILABLE, Unavailable;
@@ -199,19 +201,6 @@ mod tests {
             json,
             r#"{"error":{"code":"network_exists","message":"network app exists"}}"#
         );
-    }
-
-    #[test]
-    fn docs_list_every_code() {
-        let page = include_str!("../../../docs/reference/http-api.md");
-
-        for code in Code::ALL {
-            let word = format!("`{}`", code.as_str());
-            assert!(
-                page.contains(&word),
-                "docs/reference/http-api.md lacks {word}"
-            );
-        }
     }
 
     #[test]

@@ -13,7 +13,8 @@ use super::{
 /// `GET /v1/status`.
 #[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 pub(super) struct StatusQuery {
-    /// Whether to also ask the leader and to send probes through all tunnels. If one fails, the answer takes some seconds.
+    /// Whether to also ask the leader, send probes through all tunnels, and check new plugins. If a probe fails, the answer
+    /// takes some seconds.
     #[serde(default)]
     check: bool,
     /// Whether to add the faults of the host, such as rules of its firewall, as warnings.

@@ -4,7 +4,7 @@ use metrics::{describe_counter, describe_gauge};
 
 /// Names without the prefix `weft_`, and their texts.
 #[rustfmt::skip]
-const HELP: &[(&str, &str)] = &[
+pub(super) const HELP: &[(&str, &str)] = &[
     ("node_info", "Identity and version of this node; always 1."),
     ("node", "Former name of weft_node_info."),
     ("ready", "1 if the endpoints of this node are published."),
@@ -15,11 +15,11 @@ const HELP: &[(&str, &str)] = &[
     ("certificate_expiry_timestamp_seconds", "Time at which the certificate of this node expires."),
     ("endpoints", "Endpoints of this node."),
     ("members", "Members by state."),
-    ("members_away", "Members that are down while their endpoints answer."),
-    ("stale_endpoints", "Endpoints of those members for which this node keeps routes and names."),
+    ("members_away", "Members whose daemon is down while their endpoints answer."),
+    ("stale_endpoints", "Endpoints of members without a daemon for which this node keeps routes and names."),
     ("has_leader", "1 if this node knows a leader."),
     ("leads", "1 if this node is the leader."),
-    ("raft_term", "Current Raft term."),
+    ("raft_term", "Current Raft term. Frequent changes mean frequent elections."),
     ("raft_applied", "Index of the last applied Raft log entry."),
     ("raft_voters", "Number of voters."),
     ("networks", "Networks by the state of their setup on this node."),
@@ -31,21 +31,31 @@ const HELP: &[(&str, &str)] = &[
     ("wireguard_handshake_age_seconds", "Time since the last handshake with a peer; infinite if there was none."),
     ("wireguard_sent_bytes_total", "Bytes sent to a WireGuard peer."),
     ("wireguard_received_bytes_total", "Bytes received from a WireGuard peer."),
-    ("ports_limited_total", "Connections and UDP flows of published ports that were refused or evicted."),
-    ("dns_limited_total", "DNS queries and connections to which a limit applied."),
+    ("ports_limited_total", "Clients of published ports that were not served. Reasons: connections (too many TCP \
+        connections), flows (too many UDP flows), no_backend (no backend accepted the client)."),
+    ("dns_limited_total", "DNS queries and connections to which a limit applied while the daemon was running. Reasons: \
+        waiting_queries (too many queries waited, usually for a name server that does not answer), connections (too many TCP \
+        connections), all_containers (the containers together reached their limit), backlog (datagrams arrived faster than \
+        the daemon could answer), message_size (a message was too long or had too many records)."),
     ("entries", "Entries and tombstones on this node."),
     ("dots_applied_total", "Log entries that were new to this node."),
     ("dots_duplicate_total", "Received log entries that this node already had."),
     ("syncs_total", "Requests to other nodes for missing entries."),
     ("signature_checks_total", "Verified signatures of logs and of the certificates in them."),
-    ("netdb_overflows_total", "Send queues that reached their limit."),
-    ("netdb_messages_refused_total", "Rejected messages of the network database."),
-    ("netdb_faulty_messages_total", "Invalid messages by sender, for the nodes that sent most."),
+    ("netdb_overflows_total", "Send queues that reached their limit. Missing entries are fetched later."),
+    ("netdb_messages_refused_total", "Rejected messages of the network database. Reasons: malformed, inconsistent, endless \
+        (violations of the protocol), forged (entries in the name of another node), unvouched (cluster data without a valid \
+        signature, which also occurs briefly while the CA is replaced), not_carried, over (for a network or a log that this \
+        node does not have any more), no_room (a buffer was full, and the data is sent again), ahead_of_time (always 0)."),
+    ("netdb_faulty_messages_total", "Invalid messages by sender, for the nodes that sent most; 0 for this node."),
     ("datagrams_sent_total", "Sent datagrams."),
     ("datagram_sent_bytes_total", "Size of the sent datagrams."),
     ("datagram_bytes_sent_total", "Former name of weft_datagram_sent_bytes_total."),
     ("datagrams_opened_total", "Received and decrypted datagrams."),
-    ("datagrams_rejected_total", "Rejected datagrams."),
+    ("datagrams_rejected_total", "Rejected datagrams. Reasons: too_short, too_long, version (not from Weft, or from an \
+        unsupported version), unknown_key (this node lacks the key, and fetches new keys by itself), forged (authentication \
+        failed), replayed (received before), old_boot (from an earlier start of the sender), from_ourselves (sent by this \
+        node)."),
     ("datagrams_of_removed_total", "Datagrams from nodes that were removed."),
     ("unknown_records_total", "Skipped records of a newer version."),
     ("former_start_records_total", "Skipped records for an earlier start of this node."),
@@ -58,7 +68,12 @@ const HELP: &[(&str, &str)] = &[
     ("stream_received_bytes_total", "Bytes received on streams, including TLS."),
     ("stream_bytes_sent_total", "Former name of weft_stream_sent_bytes_total."),
     ("stream_bytes_received_total", "Former name of weft_stream_received_bytes_total."),
-    ("streams_refused_total", "Refused connections and requests."),
+    ("streams_refused_total", "Refused connections and requests. Reasons: certificate (not that of a node), \
+        foreign_certificate (from another cluster), certificate_not_valid_now (expired, or a clock is wrong), \
+        refused_by_caller (the caller rejected the certificate of this node), certificate_needed (the request is only for \
+        members), handshake, slow_handshake (TLS failed or took too long), version, unknown_service, too_large, truncated, \
+        slow_frame (an invalid, incomplete or slow request), too_many_connections, too_many_strangers, too_many_joins (a \
+        limit was reached), slow_handler, panicked (an error in this node)."),
     ("swim_packets_total", "Processed membership messages."),
     ("swim_suspected_total", "Members that this node began to suspect."),
     ("swim_refuted_total", "Suspicions that were refuted."),

@@ -183,11 +183,10 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
-        let page = include_str!("../../../docs/reference/metrics.md");
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         for metric in types.filter_map(|line| line.split(' ').next()) {
-            let is_there = page.contains(&format!("`{metric}`"));
-            assert!(is_there, "docs/reference/metrics.md lacks {metric}");
+            let has_help = text.contains(&format!("# HELP {metric} "));
+            assert!(has_help, "{metric} has no HELP text");
         }
     }
 

@@ -31,6 +31,7 @@ pub mod pools;
 mod progress;
 mod propagation_metric;
 mod responses;
+mod route_help;
 mod route_table;
 mod routes;
 pub mod services;

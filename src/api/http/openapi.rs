@@ -9,6 +9,7 @@ use super::{
     extract::{Body, PathParams, QueryString},
     parameters::{ParameterNames, fields},
     responses::{Created, Events, Exposition, LargeJson},
+    route_help::DESCRIPTIONS,
 };
 
 /// A route with one method.
@@ -47,6 +48,12 @@ pub(super) fn document<'a>(operations: impl Iterator<Item = &'a Operation>) -> V
             parameters: Vec::new(),
             object: json!({ "operationId": id, "summary": operation.summary }),
         };
+        let help = DESCRIPTIONS
+            .iter()
+            .find(|(summary, _)| *summary == operation.summary);
+        if let Some((_, text)) = help {
+            description.object["description"] = json!(text);
+        }
         (operation.describe)(&mut description);
         description.object["parameters"] = description.parameters.into();
         paths[&operation.path][operation.method] = description.object;
@@ -256,24 +263,39 @@ impl<T: JsonSchema> Describe for Events<T> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use crate::http::routes::table;
+    use crate::http::{route_help::DESCRIPTIONS, routes::table};
 
     #[test]
-    fn operations_have_unique_ids_and_are_in_the_docs() {
-        let page = include_str!("../../../docs/reference/http-api.md");
+    fn operations_have_unique_ids() {
         let mut ids = BTreeSet::new();
 
         let document = table().document();
 
         for (path, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
-                let row = format!("| `{} {path}` |", method.to_uppercase());
-                assert!(
-                    page.contains(&row),
-                    "docs/reference/http-api.md lacks {row}"
-                );
-                assert!(ids.insert(operation["operationId"].as_str()), "{row}");
+                let id = operation["operationId"].as_str();
+                assert!(ids.insert(id), "{method} {path}");
             }
+        }
+    }
+
+    #[test]
+    fn each_description_belongs_to_a_route() {
+        let document = table().document().to_string();
+
+        for &(summary, text) in DESCRIPTIONS {
+            assert!(document.contains(text), "no route is called {summary}");
+        }
+    }
+
+    #[test]
+    fn each_error_code_is_described_with_its_status() {
+        let document = table().document();
+
+        let codes = &document["components"]["schemas"]["Code"]["oneOf"];
+        for code in codes.as_array().unwrap() {
+            let text = code["description"].as_str().unwrap();
+            assert!(text.contains("HTTP status"), "{code}");
         }
     }
 

@@ -23,7 +23,7 @@ pub struct SyncCounts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WaitQuery {
-    /// Maximum waiting time in milliseconds.
+    /// Maximum waiting time in milliseconds, at most 600000.
     #[serde(default)]
     pub wait_ms: Option<u64>,
 }

@@ -11,7 +11,9 @@ pub(super) fn render(delays: &PropagationDelays) -> String {
     let buckets: String = delays.buckets().map(bucket).collect();
     let (count, sum) = (delays.count(), seconds(delays.sum_ms()));
     format!(
-        "# HELP {NAME} Time from the write of an entry on another node until it is visible on this one.
+        "# HELP {NAME} Time from the write of an entry on another node until it is visible on this node. \
+It includes the difference between the two wall clocks. Removals are not counted, nor are entries that were written before a \
+member last came up or this node last attached to a network.
 # TYPE {NAME} histogram
 {buckets}{NAME}_bucket{{le=\"+Inf\"}} {count}
 {NAME}_sum {sum}

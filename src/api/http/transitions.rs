@@ -129,14 +129,14 @@ pub struct Transition {
 pub enum MemberEvent {
     /// A member that existed when the watch began.
     Member(Box<Member>),
-    /// All members were sent; state changes follow.
+    /// Ends the list of members, or begins a resumed watch. State changes follow.
     Synced {
         /// Revision of the last change that the list contains.
         revision: u64,
     },
     /// A state change of a member.
     Transition(Transition),
-    /// The client was too slow and has missed changes. All members follow again.
+    /// The node cannot continue from the client's revision. All members follow again.
     Lagged,
 }
 

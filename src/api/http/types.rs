@@ -97,7 +97,7 @@ pub struct Status {
     /// Faults of other nodes, and those that this node tolerates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// Counters since the start, with names that end in `_total`, and gauges.
+    /// Counters and gauges of the metrics, without the prefix `weft_`. Renamed metrics have their former names here.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub counters: BTreeMap<String, u64>,
 }
@@ -372,7 +372,7 @@ pub struct WatchQuery {
 pub enum WatchEvent {
     /// An entry that existed when the watch began.
     Entry(Entry),
-    /// All existing entries were sent; changes follow.
+    /// Ends the list of existing entries, or begins a resumed watch. Changes follow.
     Synced {
         /// Revision of the last change that the list contains.
         revision: u64,
@@ -387,7 +387,7 @@ pub enum WatchEvent {
         /// The progress; `null` if this node is not attached.
         sync: Option<SyncState>,
     },
-    /// The client was too slow and has missed changes. All entries follow again and replace the earlier ones.
+    /// The node cannot continue from the client's revision. All entries follow again and replace the earlier ones.
     Lagged,
 }
 

@@ -13,7 +13,8 @@ pub(crate) enum BenchCommand {
     #[command(after_help = "\
 The run needs no leader. It uses a network of its own, weft-bench, and removes it, also after ctrl-C or a crash. Each node records when the \
 entries arrive. The differences between the clocks are measured and corrected. Exits 1 if an entry did not arrive, or a node \
-stopped answering.
+stopped answering. \
+Exits 6 during another run, or with fewer than two nodes.
 
 Examples:
   weft bench convergence
@@ -38,7 +39,8 @@ Examples:
     /// Measure the time from the join and the leave of an endpoint until its entry, route and name have changed on the other nodes
     #[command(after_help = "\
 The run uses an overlay network of its own, weft-bench, with one further endpoint on each node. It removes them, also after \
-ctrl-C or a crash. Exits 1 if a change did not arrive, or a node stopped answering.
+ctrl-C or a crash. Exits 1 if a change did not arrive, or a node stopped answering. \
+Exits 6 during another run, or with fewer than two nodes.
 
 Examples:
   weft bench endpoints
@@ -55,7 +57,7 @@ Examples:
     },
     /// Show a result that was saved with --json
     #[command(after_help = "\
-Needs no daemon.
+Needs no daemon. The exit code follows the same rules as that of the run.
 
 Examples:
   weft bench show after.json --compare before.json --report comparison.html")]

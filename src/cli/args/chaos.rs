@@ -5,10 +5,12 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 use weft_lab::parse_time;
 
 pub(super) const EXAMPLES: &str = "\
-Clients write entries, create networks and endpoints, and send pings. After each round of faults the cluster must recover, all \
-replicas and kernels must be correct, no acknowledged change may be lost, no address may be used twice, and all endpoints must reach \
-each other, by name and through a service. Exits 1 on a violation, and 7 if the test itself fails. All faults are undone and the \
-report is written, also after ctrl-C.
+Clients write entries, create networks and endpoints, and send pings. After each round of faults the cluster must recover, \
+all replicas and kernels must be correct, no acknowledged change may be lost, no address may be used twice, and all \
+endpoints must reach each other, by name and through a service.
+
+Exits 1 on a violation, after a signal or if COMMAND fails, and 7 if the test itself fails. All faults are undone and the \
+report is written, also after ctrl-C. Without root, the nodes need user namespaces.
 
 Examples:
   weft chaos --nodes 10                         random faults; needs no root
@@ -31,13 +33,14 @@ pub(crate) struct ChaosArgs {
         conflicts_with = "compose"
     )]
     pub(crate) nat: Vec<u8>,
-    /// These NATs choose a random port for each flow, so the nodes behind them need a relay
+    /// Let the NATs of --nat choose a random port for each flow, so the nodes behind them need a relay
     #[arg(long, requires = "nat", conflicts_with = "compose")]
     pub(crate) random_ports: bool,
-    /// Use the running Compose cluster instead; needs root [default: $COMPOSE_PROJECT_NAME, or the only one]
+    /// Use the running Compose cluster instead of new nodes; needs root [default: $COMPOSE_PROJECT_NAME, or the only one]
     #[arg(long, value_name = "PROJECT", conflicts_with = "nodes")]
     pub(crate) compose: Option<Option<String>>,
-    /// Start the nodes with this program, for example an earlier release. Upgrades and rollbacks change between it and this one
+    /// Start the nodes with another weft program, such as an earlier release. Upgrades and rollbacks switch nodes between FILE
+    /// and the program that runs the test
     #[arg(long, value_name = "FILE", conflicts_with = "compose")]
     pub(crate) program: Option<PathBuf>,
     /// Configuration file of all nodes, with any setting that they can share
@@ -52,7 +55,7 @@ pub(crate) struct ChaosArgs {
     /// Number of rounds, each with up to three random faults
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
-    /// Begin new rounds for this time instead
+    /// Begin new rounds until this time has passed, instead of a fixed number of rounds
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "rounds")]
     pub(crate) duration: Option<Duration>,
     /// After the last round, continue until the clients have made this number of calls about networks and endpoints

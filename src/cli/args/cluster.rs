@@ -10,7 +10,7 @@ pub(crate) enum ClusterCommand {
     #[command(
         visible_alias = "ls",
         after_help = "\
-The leader answers. It keeps three voters, spread over the nodes' `zone` labels. A node becomes a voter once it has the Raft \
+The leader keeps three voters, spread over the nodes' `zone` labels. A node becomes a voter once it has the Raft \
 log and has been up for a while; it replaces a voter that has been down for a minute. Two voters tolerate no more failures \
 than one, so the second node of a cluster receives the log without a vote.
 

@@ -25,7 +25,7 @@ Examples:
         #[command(flatten)]
         image: ImageArgs,
     },
-    /// Remove that cluster: its containers, network, volumes and image
+    /// Remove the cluster of `weft compose up`: its containers, network, volumes and image
     #[command(after_help = "\
 Run it in the same directory as `weft compose up`. An image that Weft has not built, or that other containers use, remains.
 

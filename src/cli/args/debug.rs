@@ -8,9 +8,10 @@ use clap::Subcommand;
 pub(crate) enum DebugCommand {
     /// Compare the desired with the actual kernel state of this node; exit 1 if they differ
     #[command(after_help = "\
-Shows links, gateway addresses, forwarding entries, neighbours and nftables sets of the networks on this node, as the daemon \
-wants them and as the kernel has them now; also time, reason and result of the daemon's last comparison. Differences are \
-repaired within a second, unless the kernel rejects the change: then the error is shown.
+Shows the desired and the actual links, gateway addresses, forwarding entries, neighbours and nftables objects of the \
+networks on this node, and the time, reason and result of the last reconciliation. The daemon repairs differences by itself, \
+and this command triggers the repair of the rules of services and of the host. If the kernel rejects a change, the error is \
+shown. A backend whose own rules divert its replies remains a difference until those rules change; `weft status` names it.
 
 With --clean, kernel state that a stopped daemon has left is removed. This needs root, and disconnects endpoints that are \
 still attached.

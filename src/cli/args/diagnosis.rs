@@ -31,7 +31,8 @@ pub(crate) struct WebArgs {
     /// A loopback address to listen on [default: 127.0.0.1, with a free port]
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) listen: Option<SocketAddr>,
-    /// File with the token that the page needs [default: a random token, which is printed]
+    /// File with a permanent token for the page: 16 to 256 letters, digits, `-` or `_` [default: a random token, which is
+    /// printed]
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
 }

@@ -45,13 +45,13 @@ pub(crate) struct CheckArgs {
     /// Option of each network (repeatable)
     #[arg(long, short, value_name = "NAME=VALUE", value_parser = pair)]
     pub(crate) option: Vec<(String, String)>,
-    /// The option that the rule `update` sets [default: com.example.check=1]
+    /// The option that the rule `update` sets [default: com.example.check=1; if the plugin refuses it, the rule is skipped]
     #[arg(long, value_name = "NAME=VALUE", value_parser = pair)]
     pub(crate) update: Option<(String, String)>,
-    /// IPAM driver of each network, such as null [default: a subnet that Weft manages]
+    /// IPAM driver of each network, such as null [default: the plugin if it is an IPAM driver, else a subnet that Weft manages]
     #[arg(long, value_name = "NAME")]
     pub(crate) ipam_driver: Option<Name>,
-    /// Do not check this rule, for example traffic (repeatable)
+    /// Do not check this rule, for example traffic; activation and order cannot be skipped (repeatable)
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     pub(crate) skip: Vec<DriverRule>,
     /// Time that the plugin has for each step

@@ -69,7 +69,7 @@ pub(crate) struct ResultArgs {
     /// Compare with a result that was saved with --json
     #[arg(long, value_name = "FILE")]
     pub(crate) compare: Option<PathBuf>,
-    /// Exit 1 unless each cell meets this threshold, for example 'p99 < 50ms' (repeatable)
+    /// Exit 1 unless each combination meets this threshold, for example 'p99 < 50ms' (repeatable)
     #[arg(long, value_name = "THRESHOLD")]
     pub(crate) require: Vec<Threshold>,
 }

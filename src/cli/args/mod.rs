@@ -91,6 +91,7 @@ Exit codes:
   4  not found
   5  conflict: already exists, or in use
   6  temporarily unavailable: no leader, overloaded, or timed out
+  7  chaos, experiment and driver check: the tool itself has failed, so its result is incomplete
 
 With --json the result is one JSON value on standard output (`watch`: one per line), and an error is \
 {\"error\":{\"code\":…,\"message\":…}} on standard error.";
@@ -116,7 +117,7 @@ pub(super) struct Args {
 /// Options of every command.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct GlobalArgs {
-    /// Socket of the control API [default: `socket` in /etc/weft.toml, or /run/weft/weft.sock; for the daemon of another user than root, $XDG_RUNTIME_DIR/weft/weft.sock]
+    /// Socket of the HTTP API [default: `socket` in /etc/weft.toml, or /run/weft/weft.sock; for the daemon of another user than root, $XDG_RUNTIME_DIR/weft/weft.sock]
     #[arg(
         long,
         global = true,
@@ -148,7 +149,7 @@ A node that is already a member needs no more than `weft up`. A new node either 
 (--join, --token). SIGTERM and SIGINT stop it cleanly; it stays a member and returns with the next `weft up`. To remove it \
 permanently: `weft leave`.
 
-Each option may also be set in a TOML file (--config), with its long name as the key:
+Each option that has an environment variable can also be set in the TOML file of --config, with its long name as the key:
   listen = \"10.0.0.1:9338\"
   join = [\"n1.example:9338\", \"n2.example:9338\"]
   token-file = \"/etc/weft/token\"
@@ -165,13 +166,15 @@ Examples:
     /// Leave the cluster permanently; the daemon deletes its state and stops
     #[command(after_help = "\
 The node's endpoints are removed from their networks, and the other nodes remove the node. The data directory then only \
-records that it has left: a restart does not join again, but `weft up --join` does.
+records that it has left: a restart does not join again, but `weft up --join` does. The command returns when the daemon has \
+ended. If the daemon is the first process of a container, the command ends with that container.
 
 Examples:
   weft leave
   weft leave --force     this is the last node")]
     Leave {
-        /// Leave even if this node is the last one, or the cluster cannot confirm the removal now
+        /// Leave even if this node is the last member, the cluster needs its vote, or there is no leader. Without a leader, the
+        /// name of the node stays in use
         #[arg(long)]
         force: bool,
     },
@@ -187,22 +190,35 @@ Examples:
     },
     /// Show the health of this node
     #[command(after_help = "\
+Shows the leader, voters, members, networks, data plane, certificate, clock, disk and Docker engine, and each problem with \
+its remedy. While the node starts, the command exits 6 and names the current step.
+
+--check also asks the leader, sends a probe through each tunnel, and checks new plugins. If a probe is not answered, this \
+takes up to five seconds.
+
+Exit codes with --check:
+  0  the node is ready, reaches the leader, has disk space, shows no problem, and its data plane works or is disabled
+  5  Docker containers cannot use Weft's networks or names
+  6  any other fault
+
 Examples:
   weft status
   weft status --all
   weft status --check     for health checks")]
     Status {
-        /// Exit 6 unless the node is ready, knows a leader, has free disk space and a working or disabled data plane, 5 on a conflict with the Docker engine
+        /// Also probe the leader and the tunnels, and report the health of the node in the exit code
         #[arg(long)]
         check: bool,
-        /// Ask all members, and list the problems of the cluster by cause; with --check, exit 6 if there is one
+        /// Ask all members, and list the problems of the cluster by cause; with --check, exit 6 if there is a problem or a
+        /// member does not answer
         #[arg(long)]
         all: bool,
     },
     /// Check this host, also before it has a daemon or a cluster; exit 1 if it has a problem
     #[command(after_help = "\
-Checks the kernel, ports, firewalls, limits, MTU, routes, clock, Docker engine, disk and certificate, and probes the tunnels to \
-other nodes. It changes no setting; it prints the commands that do. Without a daemon, run it as root.
+Checks the kernel, ports, firewalls, limits, MTU, routes, clock, Docker engine, disk and certificate. With a daemon, it also \
+probes the tunnels to other nodes and the connections to containers, services and published ports. It changes no setting, \
+but prints the commands that correct a fault. Without a daemon, run it as root.
 
 Examples:
   weft doctor
@@ -252,14 +268,14 @@ Examples:
         #[arg(long, requires = "watch", value_name = "REVISION")]
         from: Option<u64>,
     },
-    /// Create, list, inspect and remove networks
+    /// Create, list, inspect, update, encrypt and remove networks
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\
 Examples:
   weft network create app
   weft network ls")]
     Network(NetworkCommand),
-    /// Create, join, drain, leave, inspect, remove and list endpoints
+    /// Manage endpoints, which connect containers and virtual machines to networks
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\
 Examples:
@@ -276,7 +292,7 @@ Examples:
     /// Show the permissions in networks with a policy, and the flows that lack one
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\
-The label weft.allow of a container names its clients, as in \"web:5432, backup\". The option weft.policy of its network is open,
+The label weft.allow of a container names its clients, as in \"web:5432, backup\". The option weft.policy of its network is open, \
 audit or enforce.
 
 Examples:
@@ -290,7 +306,7 @@ Examples:
 Examples:
   weft host join app")]
     Host(HostCommand),
-    /// List and inspect the drivers of this node
+    /// List and inspect the drivers of this node, and check a driver plugin
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\
 Examples:
@@ -327,14 +343,14 @@ Examples:
 Examples:
   weft keys rotate")]
     Keys(KeysCommand),
-    /// Show the voters, rotate the CA, and recover from permanent loss of quorum
+    /// Show the voters, rotate the CA, back up and restore the cluster, and recover from loss of quorum
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\
 Examples:
   weft cluster voters
   weft cluster backup /root/weft.backup")]
     Cluster(ClusterCommand),
-    /// List the nodes, label this one, and remove others from the cluster
+    /// List, inspect, add and remove nodes, and label this node
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\
 Examples:
@@ -356,6 +372,8 @@ Examples:
     Debug(DebugCommand),
     /// Print the version of this program and its commit
     #[command(after_help = "\
+`weft members` shows the versions of the running daemons.
+
 Examples:
   weft version")]
     Version,
@@ -392,6 +410,9 @@ Needs no root. Each step changes one node and checks the others. The last steps 
 requests between containers on two nodes; they need network namespaces, and are skipped with a reason where the system \
 forbids them. With --json, each step is one line: {\"step\":…,\"ok\":…,\"ms\":…}.
 
+Without root, the last steps need user namespaces, which Ubuntu 24.04 restricts by default. In Docker, they need `--cap-add \
+SYS_ADMIN --security-opt apparmor=unconfined`.
+
 Examples:
   weft demo
   weft demo --nodes 5
@@ -403,7 +424,7 @@ Examples:
         /// Leave the nodes running, and print how to use and stop them
         #[arg(long)]
         keep: bool,
-        /// Then serve the web page of the cluster, until ctrl-C
+        /// After the last step, serve the web page of the cluster until ctrl-C. A node that you kill restarts after 10 s
         #[arg(long, conflicts_with = "keep")]
         web: bool,
     },
@@ -427,7 +448,8 @@ Examples:
 /// Options that `weft init` and `weft up` share.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct PlaceArgs {
-    /// Name of the node, unique in the cluster [default: the host name]
+    /// Name of the node, unique in the cluster. A member keeps the name with which it joined [default: the host name up to its
+    /// first dot]
     #[arg(long, env = "WEFT_NAME", hide_env_values = true, value_parser = trimmed::<Name>)]
     pub(super) name: Option<Name>,
     /// Data directory of the node [default: /var/lib/weft; if you are not root, ~/.local/state/weft]
@@ -438,7 +460,8 @@ pub(super) struct PlaceArgs {
         value_name = "DIR"
     )]
     pub(super) data_dir: Option<PathBuf>,
-    /// File with the join token: the first node writes it, a new node waits for it and reads it
+    /// File with the join token. A new node waits until the file exists. `weft init` and `weft up --init` write the file, but
+    /// never overwrite other content than a token; `weft up --init` also updates it when the token is replaced
     #[arg(
         long,
         env = "WEFT_TOKEN_FILE",
@@ -468,14 +491,15 @@ pub(super) struct UpArgs {
     /// Initialise a cluster first, if this data directory does not belong to one
     #[arg(long, conflicts_with = "join")]
     pub(super) init: bool,
-    /// Join through this member, if this data directory does not belong to a cluster (repeatable)
+    /// Join through this member, if this data directory does not belong to a cluster. A member uses the address to find the
+    /// cluster again if all known addresses have changed (repeatable) [default port: 9338]
     #[arg(long, env = "WEFT_JOIN", hide_env_values = true, value_name = "HOST:PORT", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<Seed>)]
     pub(super) join: Vec<Seed>,
     /// Join under the name of a node that is down, and remove that node: for a host that was installed again
     #[arg(long, env = "WEFT_REPLACE", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub(super) replace: bool,
-    /// Leave the cluster on SIGTERM, and join as a new node at the next start: for nodes that are scaled up and down. SIGINT only
-    /// stops the node
+    /// Leave the cluster on SIGTERM, and join as a new node at the next start: for nodes that are scaled up and down. On
+    /// SIGINT, or if leaving fails for 40 s, the node stops and stays a member
     #[arg(long, conflicts_with = "init")]
     pub(super) leave_on_terminate: bool,
     /// Join token, as `weft token` shows it on a member. Without --join, the node waits for `weft node add` on a member
@@ -483,7 +507,8 @@ pub(super) struct UpArgs {
     pub(super) token: Option<SecretSetting>,
     #[command(flatten)]
     pub(super) place: PlaceArgs,
-    /// Address to listen on, UDP and TCP; port 0 selects a free one [default: all addresses, port 9338]
+    /// Address to listen on for other nodes, UDP and TCP. The IP address or the port may be omitted; port 0 selects a free port
+    /// [default: all addresses, port 9338]
     #[arg(
         long,
         env = "WEFT_LISTEN",
@@ -495,7 +520,8 @@ pub(super) struct UpArgs {
     /// Add a label to this node (repeatable). See `weft node label`
     #[arg(long, env = "WEFT_LABEL", hide_env_values = true, value_name = "KEY=VALUE", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<Label>)]
     pub(super) label: Vec<Label>,
-    /// Address at which other nodes reach this node, if it differs from --listen. The node follows the address of a name
+    /// Address or DNS name at which other nodes reach this node. Behind NAT, set it only if the router forwards the port
+    /// [default: the node selects an address of the host, and follows changes]
     #[arg(
         long,
         env = "WEFT_ADVERTISE",
@@ -504,10 +530,12 @@ pub(super) struct UpArgs {
         value_parser = trimmed::<AdvertiseSetting>
     )]
     pub(super) advertise: Option<AdvertiseSetting>,
-    /// Address of a DNS server for the host, and for containers that the daemon cannot enter; UDP and TCP [default: off]
+    /// Address of a DNS server for the host, and for containers that the daemon cannot enter; UDP and TCP, port 53
+    /// if none is given [default: off]
     #[arg(long, env = "WEFT_DNS", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<DnsListen>)]
     pub(super) dns: Option<DnsListen>,
-    /// DNS server for all other names (repeatable) [default: the nameservers of /etc/resolv.conf]
+    /// Resolver to which the server of --dns forwards all other names (repeatable) [default: the nameservers of
+    /// /etc/resolv.conf]
     #[arg(
         long,
         env = "WEFT_DNS_UPSTREAM",
@@ -527,7 +555,7 @@ pub(super) struct UpArgs {
         value_parser = trimmed::<DnsTtl>
     )]
     pub(super) dns_ttl: Option<DnsTtl>,
-    /// Senders that the DNS server answers besides this host, members and private addresses (repeatable)
+    /// Senders that the server of --dns answers besides this host, members and private addresses (repeatable)
     #[arg(
         long,
         env = "WEFT_DNS_ALLOW",
@@ -541,11 +569,11 @@ pub(super) struct UpArgs {
     /// Answer DNS queries for the names of other hosts inside each container [default: auto]
     #[arg(long, env = "WEFT_CONTAINER_DNS", hide_env_values = true, value_name = "MODE", value_parser = container_dns(), ignore_case = true)]
     pub(super) container_dns: Option<ContainerDns>,
-    /// How long containers keep their routes and names while a daemon is stopped or hangs; 0s: not at all [default: 1h]
+    /// How long containers keep their routes and names while a daemon is stopped or hangs, 0s to 365d [default: 1h]
     #[arg(long, env = "WEFT_KEEP_STALE_FOR", hide_env_values = true, value_name = "TIME", value_parser = trimmed::<KeepStaleFor>)]
     pub(super) keep_stale_for: Option<KeepStaleFor>,
-    /// Integrate with the Docker engine of this host: it gets Weft's networks, and its containers become endpoints; auto: if
-    /// there is an engine and this is root [default: auto]
+    /// Provide Weft's networks to the Docker engine of this host. auto: if the daemon runs as root, also for an engine that is
+    /// installed later; on: fail if that is impossible [default: auto]
     #[arg(long, env = "WEFT_DOCKER", hide_env_values = true, value_parser = docker(), ignore_case = true)]
     pub(super) docker: Option<DockerMode>,
     /// Socket of the Docker network plugin; its file name is the driver's name in Docker [default: /run/docker/plugins/weft.sock]
@@ -564,8 +592,8 @@ pub(super) struct UpArgs {
         value_name = "PATH"
     )]
     pub(super) docker_engine: Option<PathBuf>,
-    /// Data plane of overlay networks: kernel, which needs root, or none
-    /// [default: kernel if possible, else none, and the log gives the reason]
+    /// Data plane of overlay networks. kernel: fail if the kernel cannot carry container traffic, which needs root; none: carry
+    /// no container traffic [default: kernel if possible, else none, and the log gives the reason]
     #[arg(long, env = "WEFT_DATAPLANE", hide_env_values = true, value_parser = carrier(), ignore_case = true)]
     pub(super) dataplane: Option<DataplaneMode>,
     /// Implementation of WireGuard for encrypted networks: auto, kernel or userspace [default: auto, which prefers the kernel]
@@ -574,7 +602,8 @@ pub(super) struct UpArgs {
     /// UDP port of WireGuard [default: 9339]
     #[arg(long, env = "WEFT_WIREGUARD_PORT", hide_env_values = true, value_name = "PORT", value_parser = trimmed::<NonZeroU16>)]
     pub(super) wireguard_port: Option<NonZeroU16>,
-    /// The only ports that this node publishes for services, as in 80,443,8000-8999/tcp; or all, or none [default: all]
+    /// Ports that this node may publish for services: all, none, or a list such as 80,443,8000-8999/tcp. A port without /tcp or
+    /// /udp means both protocols [default: all]
     #[arg(long, env = "WEFT_PUBLISH_PORTS", hide_env_values = true, value_name = "PORTS", value_parser = trimmed::<PortRanges>)]
     pub(super) publish_ports: Option<PortRanges>,
     /// Whether this node forwards the encrypted packets of members that cannot connect to each other: auto or never [default: auto]
@@ -600,7 +629,7 @@ pub(super) struct UpArgs {
     )]
     pub(super) key_rotation: Option<KeyRotation>,
     /// Newest wire protocol version that this node uses, 1 to 3; two nodes use the highest that both support. Only needed for a
-    /// downgrade [default: 3]
+    /// rollback [default: 3]
     #[arg(
         long,
         env = "WEFT_WIRE_VERSION",
@@ -632,22 +661,22 @@ pub(super) struct UpArgs {
     /// Address at which Prometheus can scrape /metrics, without authentication [default: off]
     #[arg(long, env = "WEFT_METRICS", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<HttpListen>)]
     pub(super) metrics: Option<HttpListen>,
-    /// Address of the control API on TCP, with mutual TLS [default: off]
+    /// Address of the HTTP API on TCP, with mutual TLS; needs --api-cert, --api-key and --api-client-ca [default: off]
     #[arg(long, env = "WEFT_API", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<HttpListen>)]
     pub(super) api: Option<HttpListen>,
-    /// PEM file with the server certificate of the control API
+    /// PEM file with the server certificate of the HTTP API, followed by any intermediate certificates
     #[arg(long, env = "WEFT_API_CERT", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
     pub(super) api_cert: Option<PathBuf>,
-    /// PEM file with the private key of that certificate
+    /// PEM file with the private key of --api-cert, without a password
     #[arg(long, env = "WEFT_API_KEY", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
     pub(super) api_key: Option<PathBuf>,
-    /// PEM file with the CAs whose clients get full access to the control API
+    /// PEM file with the CAs whose clients get full access to the HTTP API
     #[arg(long, env = "WEFT_API_CLIENT_CA", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
     pub(super) api_client_ca: Option<PathBuf>,
-    /// Log filter: a level, or `target=level` pairs separated by commas [default: info]
+    /// Log filter: a level (off, error, warn, info, debug, trace), or `target=level` pairs separated by commas [default: info]
     #[arg(long, env = "WEFT_LOG", hide_env_values = true, value_name = "FILTER")]
     pub(super) log: Option<String>,
-    /// Log format [default: text]
+    /// Format of the log on standard error. Text identifies nodes by name, JSON by id [default: text]
     #[arg(long, env = "WEFT_LOG_FORMAT", hide_env_values = true, value_parser = log_format(), ignore_case = true)]
     pub(super) log_format: Option<LogFormat>,
 }

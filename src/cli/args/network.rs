@@ -20,6 +20,7 @@ Examples:
   weft network create app --ipv6
   weft network create app --encrypted
   weft network create app --internal
+  weft network create app -o weft.policy=enforce     permit only the clients that weft.allow names
   weft network create app --hosts all --container-labels prometheus.
   weft network create lab --driver null
   weft network create app --driver wire -o color=blue
@@ -45,7 +46,8 @@ Examples:
         /// Also allocate an IPv6 subnet [default: a /64 from the cluster's own prefix, unless --subnet names one]
         #[arg(long)]
         ipv6: bool,
-        /// Encrypt the traffic between hosts with WireGuard [default: as set by `weft init`]
+        /// Encrypt the traffic between hosts with WireGuard [default: on after `weft init --encrypted`, or while two members
+        /// have no direct path, as behind NAT]
         #[arg(long)]
         encrypted: bool,
         /// Give containers no route to other networks
@@ -57,7 +59,7 @@ Examples:
         /// Replicate the labels of containers with this prefix, for Prometheus and Traefik (repeatable)
         #[arg(long = "container-labels", value_name = "PREFIX")]
         label_prefixes: Vec<String>,
-        /// Option for the driver (repeatable)
+        /// Option of the network or its driver, such as mtu=1400 or weft.policy=audit (repeatable)
         #[arg(long = "option", visible_alias = "opt", short, value_name = "NAME=VALUE", value_parser = pair)]
         options: Vec<(String, String)>,
         /// Plugin that allocates subnets and addresses; null: no addresses [default: the leader allocates them]
@@ -73,6 +75,9 @@ Examples:
         after_help = "\
 Reads the state of this node, which needs no leader but may be outdated, especially during a partition. --confirmed reads through \
 the leader.
+
+SETUP is ready, pending (`weft network inspect` shows the reason) or removing. SYNC is synced, syncing (the node is fetching \
+the entries) or degraded (no member answers, and the node retries).
 
 Examples:
   weft network ls
@@ -98,7 +103,7 @@ Examples:
         /// Wait until the network is set up and synced on this node; exit 6 on a timeout
         #[arg(long)]
         wait: bool,
-        /// Maximum waiting time: 500ms, 10s, 2m
+        /// Maximum waiting time, such as 500ms or 30s; at most 10m
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span, requires = "wait")]
         timeout: Duration,
     },
@@ -112,7 +117,7 @@ Examples:
     Applied {
         /// Name or id of the network
         network: String,
-        /// Maximum waiting time: 500ms, 10s, 2m
+        /// Maximum waiting time, such as 500ms or 30s; at most 10m
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span)]
         timeout: Duration,
         /// Exit 6 unless at least N other nodes confirm the changes
@@ -126,12 +131,13 @@ returns. In virtual machines, set the MTU by hand.
 
 Examples:
   weft network update app --option mtu=1400
+  weft network update app -o weft.policy=audit    set the mode of the policy: open, audit or enforce
   weft network update app --remove-option mtu     follow the MTU of the hosts again
   weft network update app                         only check that all nodes have applied the options")]
     Update {
         /// Name or id of the network
         network: String,
-        /// Set an option of the driver (repeatable)
+        /// Set an option of the network or its driver (repeatable)
         #[arg(long = "option", visible_alias = "opt", short, value_name = "NAME=VALUE", value_parser = pair)]
         options: Vec<(String, String)>,
         /// Remove an option, so that its default applies (repeatable)
@@ -140,7 +146,8 @@ Examples:
     },
     /// Turn on the encryption of a network, also while containers run. This cannot be undone
     #[command(after_help = "\
-All members must be up. Open UDP port 9339 between the hosts first.
+All members must be up. Open UDP port 9339 between the hosts first. The command succeeds when every member has confirmed \
+the change.
 
 Examples:
   weft network encrypt app")]
@@ -160,8 +167,8 @@ Examples:
     },
     /// Remove all networks that have no endpoints on any node, no services and no table entries
     #[command(after_help = "\
-A stopped container has no endpoint, so its network is removed, too. All members must be up, because the endpoints of the others \
-are not visible.
+A stopped container has no endpoint, so its network is removed, too. The command exits 6 without a change if there is no \
+leader, a member is down or a network is not synced, because endpoints may then be invisible.
 
 Examples:
   weft network prune --dry-run
@@ -231,7 +238,7 @@ Examples:
         /// IP address; repeat it for a network with IPv4 and IPv6 [default: a free address of each]
         #[arg(long, visible_aliases = ["ip", "ip6"], value_name = "IP")]
         address: Vec<IpAddr>,
-        /// Join the network immediately
+        /// Join the network immediately; if that fails, the endpoint is removed again
         #[arg(long)]
         join: bool,
         #[command(flatten)]
@@ -269,8 +276,8 @@ Examples:
     #[command(
         override_usage = "weft endpoint drain [OPTIONS] [NETWORK] <ENDPOINT>",
         after_help = "\
-With the name of a service, it drains its backends on this node. Without a network, it applies to all networks. It ends when the
-container stops.
+If no endpoint has the name, the command drains the backends that the service of that name has on this node. Without a \
+network, it applies to all networks. An endpoint stays drained until it leaves its network or you use --undo.
 
 Examples:
   weft endpoint drain web-1 --wait && docker rm -f web-1
@@ -280,13 +287,14 @@ Examples:
         /// Optionally the network, then the name or id of the endpoint, or the name of a service
         #[arg(required = true, num_args = 1..=2, value_name = "NAME")]
         names: Vec<String>,
-        /// Wait until it has no open TCP connections; exit 6 on a timeout
+        /// Wait until all live members have the change and the endpoint has no open TCP connections; exit 6 on a timeout. Fails
+        /// if the connections cannot be counted, as for a virtual machine that is not a backend
         #[arg(long)]
         wait: bool,
-        /// Maximum waiting time: 500ms, 10s, 2m
+        /// Maximum waiting time, such as 500ms or 30s; at most 10m
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = span, requires = "wait")]
         timeout: Duration,
-        /// Let it get new connections again
+        /// Send new connections to the endpoint again
         #[arg(long, conflicts_with = "wait")]
         undo: bool,
     },
@@ -299,7 +307,7 @@ Examples:
     Label {
         #[command(flatten)]
         at: EndpointName,
-        /// All its labels
+        /// The complete new set of labels
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
     },
@@ -310,7 +318,7 @@ Examples:
 Examples:
   weft endpoint repair app web")]
     Repair(EndpointName),
-    /// Show an endpoint, its table entries with owner and meaning, and the members that may not have them yet
+    /// Show an endpoint, its kernel state, its table entries, and the members that may not have these entries yet
     #[command(after_help = "\
 Examples:
   weft endpoint inspect app web
@@ -343,7 +351,7 @@ pub(crate) struct SandboxArgs {
     /// Network namespace to move the interface to: a path, or a name of `ip netns` [default: the interface stays in the host namespace for the caller to move]
     #[arg(long, value_name = "PATH")]
     pub(crate) netns: Option<PathBuf>,
-    /// Name of the interface there [default: the first free of eth0, eth1 …]
+    /// Name of the interface in the namespace [default: the first free of eth0, eth1 …]
     #[arg(long, value_name = "NAME", requires = "netns")]
     pub(crate) interface: Option<String>,
     /// Connect this TAP device, for a virtual machine; it is created unless it exists

@@ -12,7 +12,11 @@ use weft_core::{
 pub(crate) enum ServiceCommand {
     /// Create a service: one address for all containers with its name or alias
     #[command(after_help = "\
-Waits until the service works on all live nodes. If it cannot work on one, the service is not created.
+Waits until the service works on all live nodes. Exits 5 without a change if its name, address or port is in use, if the \
+setting publish-ports of all live nodes excludes a port, or if a live node cannot apply it.
+
+PORT and TARGET may be ranges, as in 7000-7009:8000-8009. If you use --port, it must include the targets of the published \
+ports.
 
 Examples:
   weft service create app web
@@ -58,13 +62,14 @@ Examples:
     Inspect(ServiceNames),
     /// Try again to publish ports that another program was using
     #[command(after_help = "\
-A node that has found a port in use does not take it by itself, because that program may only be restarting. This command lets all live
-nodes try again, also for labels that were refused, and waits until the service works.
+A node that has found a port in use does not open it later by itself, because the other program may only be restarting. This \
+command lets all live nodes try again, also for labels that were refused. Exits 5 if the service then does not work on a \
+live node.
 
 Examples:
   weft service retry app web")]
     Retry(ServiceNames),
-    /// Remove a service; its containers keep running
+    /// Remove a service, and wait until the live nodes have closed its ports; its containers keep running
     #[command(aliases = ["remove", "delete"])]
     #[command(after_help = "\
 Examples:
@@ -85,7 +90,8 @@ pub(crate) struct ServiceNames {
 pub(crate) enum HostCommand {
     /// Let the programs of this host reach the containers of a network, by address and by name
     #[command(after_help = "\
-The host stays in the network after a reboot. Its other containers get no access to it. Repeat the command to change the ports.
+The host stays in the network after a reboot. Containers of the host that are not in the network get no access to the network. \
+Repeat the command to replace the list of allowed ports.
 
 Examples:
   weft host join app && curl http://web.app.weft.internal
@@ -102,6 +108,8 @@ Examples:
     },
     /// Remove this host from a network
     #[command(after_help = "\
+Exits 5 if the host is not in the network, or must stay in it, for example because of the option weft.hosts.
+
 Examples:
   weft host leave app")]
     Leave {

@@ -21,10 +21,10 @@ Examples:
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct SimArgs {
-    /// Number of nodes
+    /// Number of nodes, 2 to 10000
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(2..=10_000))]
     pub(crate) nodes: u16,
-    /// Packet loss in percent
+    /// Packet loss in percent, at most 90
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0, value_parser = percent)]
     pub(crate) loss: f64,
     /// Number of events

@@ -42,6 +42,9 @@ Examples:
     Get(TableKey),
     /// Write an entry; it is removed when this node leaves or fails
     #[command(after_help = "\
+You cannot write to the tables of the network's driver, to `endpoints`, `names` and `weft.dns-names`, or to tables whose \
+names begin with `weft-7c1e94b2.`.
+
 Examples:
   weft table put app services web 10.0.0.7:80
   weft table put app services web 10.0.0.7:80 --endpoint web
@@ -54,7 +57,7 @@ Examples:
         at: TableKey,
         /// Value; `-` reads it from standard input, unchanged
         value: String,
-        /// Fail if this node shows the key. This is no lock: it can succeed on several nodes at once
+        /// Fail if this node shows the key. This is not a lock: it can succeed on several nodes at once
         #[arg(long, conflicts_with = "update")]
         create: bool,
         /// Fail unless the key exists
@@ -82,8 +85,11 @@ Examples:
     },
     /// List the entries of a network's tables, then print every change until interrupted
     #[command(after_help = "\
-Each change has a revision, its position in this node's history. --from resumes an interrupted watch after the last revision
+Each change has a revision, its position in this node's history. --from resumes an interrupted watch after the last revision \
 that it printed. If the revision is too old, or from another node or start, the watch reports this and lists all entries again.
+
+Each change is printed with the time of its arrival (`received_ms` in JSON). A new value from another node also shows its \
+age, which is only correct if the clocks of both hosts are synchronised.
 
 Examples:
   weft table watch app

@@ -1,6 +1,6 @@
-//! Tests of the argument definitions, and of their documentation.
+//! Tests of the argument definitions, and of their help texts.
 
-use std::{collections::BTreeMap, ffi::OsStr};
+use std::collections::BTreeMap;
 
 use clap::CommandFactory;
 use weft_daemon::config::MembershipOverrides;
@@ -78,55 +78,6 @@ fn each_setting_of_up_has_its_environment_variable() {
         assert_eq!(*variable, format!("WEFT_{}", setting.to_uppercase()));
     }
     assert_eq!(variables.len(), 38, "{variables:?}");
-}
-
-#[test]
-fn docs_list_every_setting_with_its_variable() {
-    let page = include_str!("../../../docs/reference/configuration.md");
-    let command = Args::command();
-    let up = command.find_subcommand("up").unwrap();
-    let settings = up.get_arguments().filter(|of| of.get_id() != "config");
-
-    for setting in settings.filter(|of| of.get_env().is_some()) {
-        let key = setting.get_long().unwrap();
-        let variable = setting.get_env().and_then(OsStr::to_str).unwrap();
-        let row = format!("| `{key}` | `{variable}` |");
-        assert!(
-            page.contains(&row),
-            "docs/reference/configuration.md lacks {row}"
-        );
-    }
-}
-
-#[test]
-fn docs_contain_the_systemd_unit() {
-    let page = include_str!("../../../docs/guides/installation.md");
-
-    assert!(page.contains(include_str!("../../../packaging/weft.service")));
-}
-
-#[test]
-fn docs_describe_every_command_with_its_options() {
-    fn check(command: &clap::Command, path: &str) {
-        let page = include_str!("../../../docs/reference/cli.md");
-        for inner in command.get_subcommands() {
-            check(inner, &format!("{path} {}", inner.get_name()));
-        }
-        if command.has_subcommands() {
-            return;
-        }
-        let found = page.split_once(&format!("### `{path}`\n"));
-        let (_, rest) = found.unwrap_or_else(|| panic!("docs/reference/cli.md lacks {path}"));
-        let section = rest.split("\n### ").next().unwrap_or_default();
-        // The options of `up` are settings; docs/reference/configuration.md describes them.
-        let options = command.get_arguments().filter(|_| path != "weft up");
-        for option in options.filter_map(clap::Arg::get_long) {
-            let is_there = section.contains(&format!("`--{option}"));
-            assert!(is_there, "docs/reference/cli.md lacks {path} --{option}");
-        }
-    }
-
-    check(&Args::command(), "weft");
 }
 
 #[test]

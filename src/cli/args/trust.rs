@@ -49,7 +49,8 @@ Examples:
     },
     /// Let a public host join a cluster that it cannot reach, because the members are behind NAT
     #[command(after_help = "\
-The host must wait in `weft up --token TOKEN`, without --join. This node opens the connection over which it joins.
+The host must wait in `weft up --token TOKEN`, without --join. This node opens the connection over which it joins. The \
+command returns when the host is a member.
 
 Examples:
   weft node add vps.example")]
@@ -62,6 +63,9 @@ Examples:
     #[command(after_help = "\
 `weft members` shows the labels of all nodes. The leader spreads the voters over the nodes' `zone` labels. A label that is set \
 here is kept on disk; labels from `weft up --label` or the configuration file are set again at the next start.
+
+A node can have 32 labels. A key has 1 to 63 letters, digits and characters of `_./-`, with a letter or digit at both ends. \
+A value has up to 63 letters, digits and characters of `_./:+@-`.
 
 Examples:
   weft node label                     show this node's labels
@@ -87,7 +91,7 @@ Examples:
         /// Names or ids of the nodes
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Do not replace the join token
+        /// Do not replace the join token. Use this only if no other person can read the disk of the removed node
         #[arg(long)]
         keep_token: bool,
     },

@@ -10,10 +10,10 @@ const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 /// Options for waiting until a change is replicated.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WaitArgs {
-    /// Wait until all live members of the network have applied the change; on a timeout exit 6 and name the others
+    /// Wait until all live members of the network have applied the change; on a timeout exit 6 and name the members that have not
     #[arg(long)]
     wait: bool,
-    /// Maximum waiting time: 500ms, 10s, 2m
+    /// Maximum waiting time, such as 500ms or 30s; at most 10m
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span, requires = "wait")]
     timeout: Duration,
 }

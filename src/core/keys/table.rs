@@ -28,21 +28,21 @@ keys! {
         SERVICE = "weft.service" in ContainerLabel: by_feature, "a name",
             "the [service](../guides/services.md) of which the container is a backend";
         PUBLISH = "weft.publish" in ContainerLabel: by_feature, "`8080:80,53/udp`",
-            "the [published ports](../guides/services.md#published-ports) of that service";
+            "the [published ports](../guides/services.md#published-ports) of the service";
         PORTS = "weft.ports" in ContainerLabel: by_feature, "`80:8080`",
-            "the ports of its address";
+            "the ports of the service's address";
         ON = "weft.on" in ContainerLabel: by_feature, "addresses of hosts",
-            "where its published ports are open";
+            "limits the published ports to these addresses";
         STICKY = "weft.sticky" in ContainerLabel: by_feature, "true or false",
-            "a client keeps its backend";
+            "true sends each client to the same backend";
         PREFER = "weft.prefer" in ContainerLabel: by_feature, "node or zone",
-            "[nearby backends](../guides/services.md#nearby-backends) come first";
+            "the service prefers [nearby backends](../guides/services.md#nearby-backends)";
         NETWORK = "weft.network" in ContainerLabel, RuntimeOption: by_feature, "the name of a network",
-            "as a label, the only network in which the labels of services apply; as an option, the Weft network [under another name](../guides/docker.md#under-another-name-or-internal)";
+            "the label limits the service to one network; the option selects a Weft network [with another name](../guides/docker.md#under-another-name-or-internal)";
         PROBE = "weft.probe" in ContainerLabel: is_boolean, "true or false",
-            "false excludes the container from the probes of the [diagnosis](../guides/diagnosis.md)";
+            "false excludes the container from the probes of the [diagnosis](../guides/troubleshooting.md#probes)";
         REPLICAS = "weft.replicas" in ContainerLabel: is_boolean, "true or false",
-            "a container with a volume is [meant to run on several hosts](../guides/docker.md#one-project-on-several-hosts)";
+            "true suppresses the warning that a container with a volume [runs on several hosts](../guides/docker.md#one-project-on-several-hosts)";
         ALLOW = "weft.allow" in ContainerLabel, NetworkOption: by_feature, "`web:5432,host`",
             "the permitted clients in a [policy](../guides/policy.md)";
         POLICY = "weft.policy" in NetworkOption: by_feature, "open, audit or enforce",
@@ -52,7 +52,7 @@ keys! {
         HOSTS = "weft.hosts" in NetworkOption: by_feature, "all, or a label of nodes",
             "the [hosts](../guides/hosts.md) that join the network";
         LABELS = "weft.labels" in NetworkOption: by_feature, "`traefik.,prometheus.`",
-            "the prefixes of [further labels](../guides/hosts.md#prometheus-and-traefik) that all nodes receive";
+            "the prefixes of [container labels](../guides/hosts.md#prometheus-and-traefik) that all nodes receive";
     }
     of_weft {
         /// What a runtime has left out, as JSON. Daemons of earlier releases would reject another field in the request.
