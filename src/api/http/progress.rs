@@ -34,7 +34,7 @@ pub struct AppliedOn {
     /// The result.
     #[serde(flatten)]
     pub applied: Applied,
-    /// Number of other live members that have applied the changes. Missing before release 0.3.0.
+    /// Number of other live members that have applied the changes.
     #[serde(default)]
     pub confirmed: Option<usize>,
 }

@@ -21,7 +21,7 @@ pub(super) const DESCRIPTIONS: &[(&str, &str)] = &[
         `wait_ms` is 10000 by default. Check `applied` in the response: it is false after a timeout. With fewer \
         confirmations than `min_nodes`, the request fails with `timed_out`."),
     ("Leave endpoint", "The endpoint keeps its address. With `wait_ms`, it stays connected until all live members have \
-        applied the change."),
+        applied the change, or that time has passed."),
     ("Drain endpoint", "Stops new connections of services to the endpoint. With `wait_ms`, waits until it has no open TCP \
         connections."),
     ("Repair endpoint", "Restores the state, the MAC address, the addresses and the routes of its interface."),

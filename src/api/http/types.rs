@@ -73,13 +73,13 @@ pub struct Status {
     /// Its certificate.
     #[serde(default)]
     pub certificate: Option<Certificate>,
-    /// Comparison of its clock with those of other members; missing in responses of release 0.1.0.
+    /// Comparison of its clock with those of other members. An older daemon may omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock: Option<ClockStatus>,
     /// Faults of the host or its network that an operator must correct, each with the remedy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// The data plane of overlay networks; missing in responses of release 0.1.0.
+    /// The data plane of overlay networks. An older daemon may omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dataplane: Option<DataplaneStatus>,
     /// The encryption of container traffic.
@@ -91,7 +91,7 @@ pub struct Status {
     /// The address of its DNS server, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<SocketAddr>,
-    /// How its containers resolve names; missing without a data plane, and in responses of releases before 0.3.0.
+    /// How its containers resolve names; missing without a data plane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub names: Option<NamesStatus>,
     /// Faults of other nodes, and those that this node tolerates.

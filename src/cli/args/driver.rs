@@ -51,7 +51,7 @@ pub(crate) struct CheckArgs {
     /// IPAM driver of each network, such as null [default: the plugin if it is an IPAM driver, else a subnet that Weft manages]
     #[arg(long, value_name = "NAME")]
     pub(crate) ipam_driver: Option<Name>,
-    /// Do not check this rule, for example traffic; activation and order cannot be skipped (repeatable)
+    /// Do not check this rule, for example traffic; activation and order-of-calls cannot be skipped (repeatable)
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     pub(crate) skip: Vec<DriverRule>,
     /// Time that the plugin has for each step

@@ -569,7 +569,8 @@ pub(super) struct UpArgs {
     /// Answer DNS queries for the names of other hosts inside each container [default: auto]
     #[arg(long, env = "WEFT_CONTAINER_DNS", hide_env_values = true, value_name = "MODE", value_parser = container_dns(), ignore_case = true)]
     pub(super) container_dns: Option<ContainerDns>,
-    /// How long containers keep their routes and names while a daemon is stopped or hangs, 0s to 365d [default: 1h]
+    /// How long containers keep their routes and names while a daemon is stopped or hangs, 0s (not at all) to 365d
+    /// [default: 1h]
     #[arg(long, env = "WEFT_KEEP_STALE_FOR", hide_env_values = true, value_name = "TIME", value_parser = trimmed::<KeepStaleFor>)]
     pub(super) keep_stale_for: Option<KeepStaleFor>,
     /// Provide Weft's networks to the Docker engine of this host. auto: if the daemon runs as root, also for an engine that is

@@ -99,7 +99,7 @@ Examples:
     Join {
         /// Name or id of the network
         network: String,
-        /// Let containers connect to this port of the host (repeatable) [default: none]
+        /// Let containers connect to this port of the host (repeatable, up to 16000 ports) [default: none]
         #[arg(long, value_name = "[udp/]PORT")]
         allow: Vec<Port>,
         /// Address of the host; repeat it for a network with IPv4 and IPv6 [default: a free address of each]

@@ -26,7 +26,7 @@ pub struct BenchRun {
     pub series: Vec<BenchSeries>,
 }
 
-/// The result of `POST /v1/bench`, with the fields since release 0.4.0.
+/// The result of `POST /v1/bench`, with the details of the run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DetailedBenchRun {
@@ -45,7 +45,7 @@ impl From<BenchRun> for DetailedBenchRun {
     }
 }
 
-/// Details of a run. A node of release 0.3.0 reports none.
+/// Details of a run. An older node may report none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]

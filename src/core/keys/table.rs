@@ -34,11 +34,11 @@ keys! {
         ON = "weft.on" in ContainerLabel: by_feature, "addresses of hosts",
             "limits the published ports to these addresses";
         STICKY = "weft.sticky" in ContainerLabel: by_feature, "true or false",
-            "true sends each client to the same backend";
+            "true sends all connections of a client to the same backend";
         PREFER = "weft.prefer" in ContainerLabel: by_feature, "node or zone",
             "the service prefers [nearby backends](../guides/services.md#nearby-backends)";
         NETWORK = "weft.network" in ContainerLabel, RuntimeOption: by_feature, "the name of a network",
-            "the label limits the service to one network; the option selects a Weft network [with another name](../guides/docker.md#under-another-name-or-internal)";
+            "the label limits the service and the labels for Traefik and Prometheus to one network; the option selects a Weft network [with another name](../guides/docker.md#under-another-name-or-internal)";
         PROBE = "weft.probe" in ContainerLabel: is_boolean, "true or false",
             "false excludes the container from the probes of the [diagnosis](../guides/troubleshooting.md#probes)";
         REPLICAS = "weft.replicas" in ContainerLabel: is_boolean, "true or false",

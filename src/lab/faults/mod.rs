@@ -1,4 +1,7 @@
 //! The faults of chaos tests and experiments. A seed (`random`) or a file (`scenario`) selects them, and `injector` applies them.
+//!
+//! Faults come from outside the daemon: signals, Docker commands, and nftables rules in the namespace of each node. Delayed packets wait
+//! in a netfilter queue, so the kernel needs no netem, but a busy machine adds to the delay.
 
 pub(crate) mod injector;
 pub(crate) mod random;

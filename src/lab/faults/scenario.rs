@@ -83,7 +83,7 @@ fn rounds(file: &TomlFile, limits: FaultLimits) -> Result<Vec<Round>, TomlError>
         };
         let changes_program = matches!(kind, FaultKind::Upgrade | FaultKind::Rollback);
         if changes_program && fault.program.is_none() && !limits.has_two_programs {
-            return Err(table.refused("this fault needs a line such as program = \"./weft-0.3.0\", or the option --program"));
+            return Err(table.refused("this fault needs a line such as program = \"./other-weft\", or the option --program"));
         }
         let Some(after) = &table.overlap_after else {
             rounds.push(vec![fault]);

@@ -1,6 +1,9 @@
 //! The check "complete reads": a node denies neither its own entry, nor that of an owner that has stayed alive and reachable.
 //!
 //! Each node owns one entry, which all nodes have listed before the round, and which no client deletes.
+//!
+//! The entry of another node is not judged if its owner was stopped, disconnected or regarded as down in the round. Until a restarted
+//! node first shows the entry, its reads are also not judged with NAT, with packet faults, or after `ACCEPT_UNSYNCED_AFTER`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

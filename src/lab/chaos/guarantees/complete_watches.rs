@@ -2,6 +2,8 @@
 //!
 //! The reference is a new watch of the same node. Two copies with the same revision must be equal, so the check is exact while the
 //! table changes.
+//!
+//! A connection that ends before both watches have the same revision is not judged.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,8 @@
 //!
 //! Before each round, every node writes entries that must outlast the faults. During the faults, it keeps writing entries with a short
 //! TTL, and entries of an endpoint that leaves and joins again. Only confirmed writes are judged.
+//!
+//! A lasting entry is not judged if its node has lost its disk, or if the entry has a TTL and the node's clock was stepped.
 
 use std::{collections::BTreeSet, time::Duration};
 

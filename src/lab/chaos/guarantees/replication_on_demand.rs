@@ -2,6 +2,8 @@
 //!
 //! A node certainly lacks a write if a fault has kept it from the node, or if the node shows an older value afterwards. An absent
 //! entry is no evidence, because a node hides the entries of an owner that it regards as down.
+//!
+//! The refusal of a request that could have succeeded is not judged.
 
 use anyhow::ensure;
 
