@@ -38,6 +38,7 @@ mod tests;
 use std::{
     collections::BTreeMap,
     sync::{Arc, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -285,6 +286,13 @@ impl Raft {
     /// Also succeeds if the leader runs release 0.1.0, which replaces the vote only after the node was removed.
     pub async fn release_vote(&self, node: NodeId) -> Result<(), VotersWait> {
         self.inner.voters.release(node).await
+    }
+
+    /// Returns how long [`Self::release_vote`] needs without a failure, if the successor has just started.
+    #[doc(hidden)]
+    pub fn vote_transfer_time(&self) -> Duration {
+        let timings = &self.inner.context.timings;
+        timings.voter_min_uptime + timings.lease * 3
     }
 
     /// Transfers the leadership from `node` to another voter, if `node` is the leader. Returns whether it is no longer the

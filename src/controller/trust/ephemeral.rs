@@ -39,8 +39,6 @@ const REMOVED_AFTER: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Limit of the requests in one check. The others follow in later ones.
 const REQUESTS_MAX: usize = 32;
-/// How long a stopping voter waits for its successor, which needs a minimum uptime.
-const RELEASED_WITHIN: Duration = Duration::from_secs(6);
 
 pub(crate) struct EphemeralMembers {
     node: NodeId,
@@ -72,7 +70,7 @@ impl EphemeralMembers {
         self.removal.mark_leaving();
         if self.handle.live_member(0).await?.is_some() {
             let limit = if self.raft.status().voters.contains(&self.node) {
-                RELEASED_WITHIN
+                self.raft.vote_transfer_time()
             } else {
                 CHECK_EVERY
             };

@@ -70,6 +70,20 @@ async fn stopping_founder_hands_over_its_vote() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "waits for the minimum uptime of a voter"]
+async fn founder_with_the_profile_wan_waits_for_its_successor() -> anyhow::Result<()> {
+    let founder = local().profile("wan").start().await?;
+    let successor = joining(&founder).await?.profile("wan").start().await?;
+    successor.network("app").await?;
+
+    founder.stop().await?;
+
+    successor.network("new").await?;
+    assert_eq!(successor.networks().await?.len(), 2);
+    Ok(())
+}
+
+#[tokio::test]
 async fn restarted_program_gets_the_name_of_its_killed_predecessor() -> anyhow::Result<()> {
     let node = local().start().await?;
     let mut changes = node.network("app").await?.table("workers")?.watch();
