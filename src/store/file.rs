@@ -46,7 +46,19 @@ pub(super) struct DataFile {
     /// Whether the last write failed because the disk is full.
     full: AtomicBool,
     /// Lock on the directory. The file itself may not exist yet when two daemons start.
-    _lock: Option<File>,
+    _lock: Option<DirectoryLock>,
+}
+
+/// Locks a directory until it is dropped or the process ends.
+struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    /// Closing is not enough: a child process shares the lock between its `fork` and its `exec`.
+    fn drop(&mut self) {
+        if let Err(error) = self.0.unlock() {
+            tracing::debug!(%error, "cannot unlock the data directory, closing it");
+        }
+    }
 }
 
 /// State of the database.
@@ -249,14 +261,14 @@ impl DataFile {
     }
 }
 
-/// Locks the directory until the file handle is dropped or the process dies.
-fn lock(directory: &Path) -> Result<File, StorageFault> {
+/// Creates the directory if necessary, and locks it.
+fn lock(directory: &Path) -> Result<DirectoryLock, StorageFault> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
     builder.create(directory).map_err(StorageFault::Io)?;
     let file = File::open(directory).map_err(StorageFault::Io)?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(DirectoryLock(file)),
         Err(TryLockError::WouldBlock) => Err(StorageFault::InUse),
         Err(TryLockError::Error(error)) => Err(StorageFault::Io(error)),
     }
@@ -356,4 +368,21 @@ fn format_of(database: &Database) -> Result<Option<u16>, StorageFault> {
     let format = table.get("format")?;
     let bytes = format.and_then(|format| format.value().try_into().ok());
     Ok(bytes.map(u16::from_be_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inherited_descriptor_does_not_keep_the_directory_locked() {
+        let directory = tempfile::tempdir().unwrap();
+        let locked = lock(directory.path()).unwrap();
+        let _inherited = locked.0.try_clone().unwrap();
+        assert!(matches!(lock(directory.path()), Err(StorageFault::InUse)));
+
+        drop(locked);
+
+        assert!(lock(directory.path()).is_ok());
+    }
 }
