@@ -14,7 +14,7 @@ use super::{
     write_times::{ENDPOINT_TIMES, WriteTimes},
 };
 use crate::core::{
-    model::{EndpointId, EndpointRecord, Name, NetworkId, UnixMillis},
+    model::{EndpointId, EndpointRecord, Key, Name, NetworkId, TableName, UnixMillis},
     wire::codec,
 };
 
@@ -28,7 +28,7 @@ pub(super) const ENDPOINTS: TableDefinition<'_, u128, &[u8]> =
 #[derive(Debug, Default)]
 pub(super) struct IndexCache(Mutex<Option<EndpointIndex>>);
 
-/// The endpoints of this node by id, network, name and address.
+/// The endpoints of this node by id, network, name, address and published key.
 #[derive(Debug, Default)]
 pub struct EndpointIndex {
     endpoints: BTreeMap<EndpointId, StoredEndpoint>,
@@ -36,6 +36,8 @@ pub struct EndpointIndex {
     /// Endpoints that a container engine has created may have the same name.
     names: BTreeSet<(NetworkId, Name, EndpointId)>,
     addresses: BTreeMap<(NetworkId, IpAddr), EndpointId>,
+    /// The keys that drivers publish for joined endpoints. Endpoints may share a key.
+    keys: BTreeSet<(NetworkId, TableName, Key, EndpointId)>,
 }
 
 impl IndexCache {
@@ -86,11 +88,18 @@ impl EndpointIndex {
         let addresses = record.addresses().map(|address| address.0.addr());
         self.addresses
             .extend(addresses.map(|address| ((network, address), id)));
+        for entry in endpoint.entries.iter().filter(|_| endpoint.joined) {
+            self.keys
+                .insert((network, entry.table.clone(), entry.key.clone(), id));
+        }
         self.endpoints.insert(id, endpoint);
     }
 
     fn remove(&mut self, id: EndpointId) {
-        let Some(StoredEndpoint { record, .. }) = self.endpoints.remove(&id) else {
+        let Some(StoredEndpoint {
+            record, entries, ..
+        }) = self.endpoints.remove(&id)
+        else {
             return;
         };
         let network = record.network;
@@ -100,6 +109,9 @@ impl EndpointIndex {
             if self.addresses.get(&key) == Some(&id) {
                 self.addresses.remove(&key);
             }
+        }
+        for entry in entries {
+            self.keys.remove(&(network, entry.table, entry.key, id));
         }
         self.networks.remove(&(network, id));
         self.names.remove(&(network, record.name, id));
@@ -122,6 +134,14 @@ impl EndpointIndex {
         self.names
             .range(first..=last)
             .filter_map(|(.., id)| self.get(*id))
+    }
+
+    /// Returns whether a driver publishes a key for a joined endpoint.
+    #[doc(hidden)]
+    pub fn publishes(&self, network: NetworkId, table: &TableName, key: &Key) -> bool {
+        let [first, last] =
+            [0, u128::MAX].map(|id| (network, table.clone(), key.clone(), EndpointId(id)));
+        self.keys.range(first..=last).next().is_some()
     }
 
     /// Returns the endpoint that has an address in a network.
@@ -221,7 +241,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::model::{Mac, Prefix};
+    use crate::core::model::{Mac, Prefix, TableEntry, Value};
 
     #[test]
     fn endpoints_are_found_by_name_and_address_after_each_change() {
@@ -254,6 +274,28 @@ mod tests {
         drop(store);
         let store = Store::open(directory.path()).unwrap();
         assert_eq!((named(&store, "db"), at(&store, 3)), (Some(3), Some(3)));
+    }
+
+    #[test]
+    fn key_is_published_while_one_of_its_endpoints_is_joined() {
+        let entry = TableEntry {
+            table: TableName::new("t").unwrap(),
+            key: Key::new("k").unwrap(),
+            value: Value::new("v").unwrap(),
+        };
+        let with_entry = |id, joined| StoredEndpoint {
+            joined,
+            entries: vec![entry.clone()],
+            ..endpoint(id, "web", 1)
+        };
+        let mut index = EndpointIndex::of(vec![with_entry(1, true), with_entry(2, true)]);
+
+        index.remove(EndpointId(1));
+        assert!(index.publishes(NetworkId(1), &entry.table, &entry.key));
+        assert!(!index.publishes(NetworkId(2), &entry.table, &entry.key));
+
+        index.insert(with_entry(2, false));
+        assert!(!index.publishes(NetworkId(1), &entry.table, &entry.key));
     }
 
     fn named(store: &Store, name: &str) -> Option<u128> {

@@ -57,18 +57,16 @@ impl LocalStore {
             .await
     }
 
-    /// Returns the keys that a driver has published in a table for the endpoints of this node.
+    /// Returns those of the keys that a driver has published for an endpoint of this node.
     pub(crate) async fn keys_of_driver(
         &self,
         network: NetworkId,
-        table: TableName,
+        keys: Vec<(TableName, Key)>,
     ) -> Result<BTreeSet<Key>, ControllerError> {
         self.query_endpoints(move |own| {
-            let joined = own.of_network(network).filter(|endpoint| endpoint.joined);
-            let entries = joined.flat_map(|endpoint| &endpoint.entries);
-            entries
-                .filter(|entry| entry.table == table)
-                .map(|entry| entry.key.clone())
+            keys.iter()
+                .filter(|(table, key)| own.publishes(network, table, key))
+                .map(|(_, key)| key.clone())
                 .collect()
         })
         .await

@@ -141,7 +141,7 @@ impl EntryExpiry {
 
     /// Removes entries of one table. They also vanish while the disk is full, because a start does not publish expired ones.
     async fn remove(&self, places: &[Place]) -> Result<(), ControllerError> {
-        let (network, table, _) = places[0].clone();
+        let (network, ..) = places[0];
         let writes = Vec::from_iter(places.iter().cloned().map(|(_, table, key)| EntryWrite {
             table,
             key,
@@ -152,7 +152,8 @@ impl EntryExpiry {
             .access(move |store| store.write_entries(network, &writes))
             .await;
         // An endpoint that has joined later may have one of the keys.
-        let taken = self.store.keys_of_driver(network, table).await?;
+        let keys = Vec::from_iter(places.iter().cloned().map(|(_, table, key)| (table, key)));
+        let taken = self.store.keys_of_driver(network, keys).await?;
         let published = places
             .iter()
             .filter(|(_, _, key)| !taken.contains(key))

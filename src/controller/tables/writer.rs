@@ -223,16 +223,13 @@ impl TableWriter {
             operation,
             ..
         } = request;
-        let taken = self.store.keys_of_driver(network.id, table.clone()).await?;
-        let is_taken = operation
-            .keys(table)
-            .iter()
-            .any(|(_, key)| taken.contains(key));
+        let keys = operation.keys(table);
+        let taken = self.store.keys_of_driver(network.id, keys).await?;
         let of_drivers = self.driver_tables.borrow();
         let is_of_driver = of_drivers
             .get(&network.id)
             .is_some_and(|tables| tables.contains(table));
-        if is_taken || is_of_driver || is_reserved(table) {
+        if !taken.is_empty() || is_of_driver || is_reserved(table) {
             return Err(ControllerError::ReservedTable(table.to_string()));
         }
         Ok(())
