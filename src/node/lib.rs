@@ -62,6 +62,7 @@ pub mod driver {
         EndpointId, EndpointRecord, Key, LimitError, Mac, Name, NetworkId, NetworkRecord, Prefix,
         Subnet, TableEntry, TableName, Value,
     };
+    pub use weft_core::watch::EntryScope;
     pub use weft_driver::{
         AddressRequest, Agreed, Allocation, Capability, Decoded, Driver, DriverError, EventBatch,
         InterfaceName, IpamCapability, IpamDriver, IpamError, Joined, NetworkAllocator, NodePlace,
