@@ -8,6 +8,7 @@ mod clients;
 mod created;
 mod drop_in;
 mod encrypted;
+mod entries;
 mod families;
 mod generated;
 mod gone;

@@ -12,6 +12,7 @@ mod faults;
 mod intents;
 mod keys;
 mod labels;
+mod large_tables;
 mod leader;
 mod restarts;
 mod shared_keys;
