@@ -61,12 +61,13 @@ async fn batch_beyond_the_limit_of_entries_is_refused_whole() {
 
     assert!(refused.is_err());
     assert_eq!(tables.list("app").await.unwrap()[0].entries, FILLED as u64);
-    // Keys that exist need no room.
-    put(FILLED - 500..LIMIT).await.unwrap();
+    // Keys that exist need no room. A few of Weft's own entries count towards the limit.
+    put(FILLED - 500..FILLED + 90).await.unwrap();
 }
 
 /// Writes entries without the disk.
 async fn publish(node: &Node, network: NetworkId, keys: Range<usize>) {
+    node.controller.context.ready_network("app").await.unwrap();
     for batch in numbered(keys).chunks(1_000) {
         let entries = batch.iter().cloned().map(|(key, value)| TableEntry {
             table: table(),

@@ -49,7 +49,7 @@ pub(crate) async fn measure(program: &Path) -> anyhow::Result<()> {
             .await?;
             let took = start.elapsed() / COUNT;
             println!(
-                "{size} entries: a write takes {took:.2?}, and {:.0?} of processor time",
+                "{size} entries: a write takes {took:.2?}, and {:.2?} of processor time",
                 (node.processor_time()? - before) / COUNT
             );
         }
