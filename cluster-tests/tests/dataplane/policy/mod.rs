@@ -4,6 +4,7 @@ mod closed;
 mod commands;
 mod denied_traffic;
 mod generated;
+mod replies;
 
 use std::{net::IpAddr, time::Duration};
 

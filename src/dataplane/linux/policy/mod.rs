@@ -1,5 +1,6 @@
 //! The policy of one network in the kernel. All its state is in the network's namespace, and stays when the daemon ends.
 
+mod reversed_udp;
 mod rules;
 
 use std::{
@@ -111,13 +112,14 @@ impl KernelPolicy {
         self.links = links(elements, link_name).collect();
         let found = link::find_bridge(&self.netlink).await?;
         let (bridge_mac, link) = found.ok_or(io::ErrorKind::NotFound)?;
-        settings(layout, &link.name).apply(&self.namespace).await?;
         // The checks exist before the bridge passes packets to them.
         let [inet, bridge] = self.tables();
         let mut checks = inet.transaction();
         rules::edit_inet(Edit::Create(checks.reset_table()), elements).await?;
         rules::add_inet_rules(&mut checks, layout, open_connections);
         checks.commit().await?;
+        // The settings of conntrack exist only after a rule has loaded its module.
+        settings(layout, &link.name).apply(&self.namespace).await?;
         let mut of_bridge = bridge.transaction();
         let edit = Edit::Create(of_bridge.reset_table());
         rules::edit_bridge(edit, elements, &self.links).await?;
@@ -227,7 +229,7 @@ fn settings(layout: &PolicyLayout, bridge: &str) -> BalancerSettings {
         has_published_ports: false,
         host: None,
     };
-    BalancerSettings::new(&without_ports, bridge)
+    BalancerSettings::new(&without_ports, bridge).with_reply_timeouts()
 }
 
 /// Returns the local endpoints whose ports are among these elements.

@@ -5,7 +5,7 @@
 //!         route     unicast packets for the network pass the IP layer, which tracks their connections
 //!         forward   the bridge itself forwards only ARP, neighbour discovery and echoes
 //! inet    forward   each packet needs a permission for the client, the server and the port of its connection
-//!         reversed  the same for a connection that the kernel has tracked from its server
+//!         reversed  the same for a TCP connection that the kernel has tracked from its server
 //! ```
 //!
 //! The server and its port come from the reply direction of the connection, so the address of a service needs no rule. No rule accepts
@@ -17,6 +17,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
+use super::reversed_udp;
 use crate::{
     core::{
         model::{EndpointId, Family, Mac, Prefix},
@@ -104,6 +105,14 @@ pub(super) struct PolicySets<A> {
 enum Orientation {
     Tracked,
     Reversed,
+}
+
+/// The packets for which each kind of permission is looked up. A packet must match one of the rules.
+pub(super) struct GrantConditions {
+    /// For permissions that name the port.
+    pub(super) one_port: Vec<Rule>,
+    /// For permissions without ports.
+    pub(super) all_ports: Vec<Rule>,
 }
 
 /// The sets of both families: the ports of the bridge, and the classes that permit any client.
@@ -249,12 +258,21 @@ pub(super) fn add_inet_rules(
     let v6 = PolicySets::<Ipv6Addr>::new();
     let label = || operand::connection_labels().masked(REVERSED);
     let accept = |rule: Rule| rule.set_mark(0).accept();
-    let permitted = |orientation: Orientation| {
+    let always = GrantConditions {
+        one_port: vec![Rule::new()],
+        all_ports: vec![Rule::new()],
+    };
+    let permitted = |orientation: Orientation, conditions: &GrantConditions| {
         let is_reply = !orientation.is_client_reply();
-        let with_port = mark().and(protocol()).and(connection_source_port(is_reply));
-        let mut lookups = [v4.permitted(orientation), v6.permitted(orientation)].concat();
-        lookups.push(Rule::new().if_in(with_port, &open_ports()));
-        lookups.push(Rule::new().if_in(mark(), &open()));
+        let mut lookups = v4.permitted(orientation, conditions);
+        lookups.extend(v6.permitted(orientation, conditions));
+        for rule in &conditions.one_port {
+            let with_port = mark().and(protocol()).and(connection_source_port(is_reply));
+            lookups.push(rule.clone().if_in(with_port, &open_ports()));
+        }
+        for rule in &conditions.all_ports {
+            lookups.push(rule.clone().if_in(mark(), &open()));
+        }
         let lookups = lookups.into_iter().map(accept);
         let mut rules = vec![
             Rule::new().set_mark(0),
@@ -267,15 +285,15 @@ pub(super) fn add_inet_rules(
         rules.push(Rule::new().set_mark(0));
         rules
     };
-    let refused = |orientation| {
+    let refused = |orientation: Orientation, condition: Rule| {
         let rules = [
-            v4.refuse(orientation, layout),
-            v6.refuse(orientation, layout),
+            v4.refuse(orientation, &condition, layout),
+            v6.refuse(orientation, &condition, layout),
         ]
         .concat();
         rules
             .into_iter()
-            .chain([layout.deny(Rule::new().set_mark(0))])
+            .chain([layout.deny(condition.set_mark(0))])
     };
 
     // Some protocols accept only packets that no router has forwarded (RFC 5082).
@@ -288,7 +306,7 @@ pub(super) fn add_inet_rules(
     tracked.extend([v4.accept_published(layout), v6.accept_published(layout)]);
     tracked.push(v4.label_reversed(transaction, open_connections));
     tracked.push(v6.label_reversed(transaction, open_connections));
-    tracked.extend(permitted(Orientation::Tracked));
+    tracked.extend(permitted(Orientation::Tracked, &always));
     // A SYN never counts as reversed, so the next chain opens no connection.
     let is_reversed = Rule::new()
         .if_not_equal(label(), [0; 16])
@@ -298,7 +316,16 @@ pub(super) fn add_inet_rules(
     tracked.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
     tracked.extend(v4.accept_published_for_hosts());
     tracked.extend(v6.accept_published_for_hosts());
-    tracked.extend(refused(Orientation::Tracked));
+    tracked.extend(reversed_udp::label_rules(layout));
+    tracked.extend(permitted(
+        Orientation::Reversed,
+        &reversed_udp::grant_conditions(layout),
+    ));
+    tracked.extend(refused(
+        Orientation::Reversed,
+        reversed_udp::record_condition(layout),
+    ));
+    tracked.extend(refused(Orientation::Tracked, Rule::new()));
 
     let others = [
         Rule::new().if_equal(label(), [0; 16]),
@@ -306,8 +333,8 @@ pub(super) fn add_inet_rules(
         Rule::new().if_tcp_flags(SYN, SYN),
     ];
     let mut reversed = others.map(Rule::accept).to_vec();
-    reversed.extend(permitted(Orientation::Reversed));
-    reversed.extend(refused(Orientation::Reversed));
+    reversed.extend(permitted(Orientation::Reversed, &always));
+    reversed.extend(refused(Orientation::Reversed, Rule::new()));
 
     (transaction.add_limited_set(&v4.denied, DENIED_FLOWS_MAX as u32))
         .add_limited_set(&v6.denied, DENIED_FLOWS_MAX as u32);
@@ -463,25 +490,34 @@ impl<A: Address + Copy> PolicySets<A> {
         rule.set_mark_to(connection_source(is_reply).map(&self.classes))
     }
 
-    fn permitted(&self, orientation: Orientation) -> [Rule; 2] {
+    fn permitted(&self, orientation: Orientation, conditions: &GrantConditions) -> Vec<Rule> {
         let is_reply = orientation.is_client_reply();
         let ends = || connection_source::<A>(is_reply).and(mark());
         let with_port = ends().and(protocol());
         let with_port = with_port.and(connection_source_port(!is_reply));
-        [
-            Rule::new().if_in(with_port, &self.allowed_ports),
-            Rule::new().if_in(ends(), &self.allowed),
-        ]
+        let mut rules = Vec::new();
+        for rule in &conditions.one_port {
+            rules.push(rule.clone().if_in(with_port.clone(), &self.allowed_ports));
+        }
+        for rule in &conditions.all_ports {
+            rules.push(rule.clone().if_in(ends(), &self.allowed));
+        }
+        rules
     }
 
     /// Records a packet, and refuses it if both ends are known. Otherwise TCP repeats it, and may then have a permission.
-    fn refuse(&self, orientation: Orientation, layout: &PolicyLayout) -> Vec<Rule> {
+    fn refuse(
+        &self,
+        orientation: Orientation,
+        condition: &Rule,
+        layout: &PolicyLayout,
+    ) -> Vec<Rule> {
         let is_reply = orientation.is_client_reply();
         let ends: Operand<(A, A)> = connection_source(is_reply).and(connection_source(!is_reply));
         let key = ends.and(protocol()).and(connection_source_port(!is_reply));
-        let mut rules = vec![Rule::new().count_in(&self.denied, key)];
+        let mut rules = vec![condition.clone().count_in(&self.denied, key)];
         if layout.is_enforced {
-            let known = self.load_class(self.load_class(Rule::new(), false), true);
+            let known = self.load_class(self.load_class(condition.clone(), false), true);
             let known = known.set_mark(0);
             rules.extend([known.clone().reset_tcp(), known.prohibit()]);
         }

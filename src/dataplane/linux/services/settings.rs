@@ -40,6 +40,20 @@ const PORTS_SYSCTLS: [(&str, &str); 3] = [
     ("ipv4/tcp_tw_reuse", "1"),
 ];
 
+/// Seconds for which conntrack keeps an idle connection under a policy, which refuses a later reply.
+///
+/// Each short TCP connection ends in `TIME_WAIT`, so that state keeps its default. A short UDP exchange is not assured, so the kernel
+/// can evict it when the table reaches `nf_conntrack_max`.
+const REPLY_TIMEOUTS: [(&str, &str); 5] = [
+    // RFC 5382, REQ-5: a half-closed connection counts as established, and a closing one gets four minutes.
+    ("netfilter/nf_conntrack_tcp_timeout_fin_wait", "7440"),
+    ("netfilter/nf_conntrack_tcp_timeout_close_wait", "7440"),
+    ("netfilter/nf_conntrack_tcp_timeout_last_ack", "240"),
+    // RFC 4787, REQ-5: the minimum, and the recommended time for an answered flow that is still used after two seconds.
+    ("netfilter/nf_conntrack_udp_timeout", "120"),
+    ("netfilter/nf_conntrack_udp_timeout_stream", "300"),
+];
+
 /// Names under `/proc/sys/net`, with their desired values.
 pub(in crate::linux) struct BalancerSettings(Vec<(String, &'static str)>);
 
@@ -60,6 +74,13 @@ impl BalancerSettings {
         let has_ipv6 = layout.gateways.iter().any(IpAddr::is_ipv6);
         settings.retain(|(path, _)| has_ipv6 || !path.starts_with("ipv6"));
         Self(settings)
+    }
+
+    /// Adds the timeouts of a policy. Services neither set nor compare them.
+    pub(in crate::linux) fn with_reply_timeouts(mut self) -> Self {
+        let timeouts = REPLY_TIMEOUTS.map(|(path, value)| (path.to_owned(), value));
+        self.0.extend(timeouts);
+        self
     }
 
     pub(in crate::linux) async fn apply(self, namespace: &File) -> io::Result<()> {
