@@ -22,8 +22,10 @@ mod lost;
 mod managed_plugin;
 mod matrix;
 mod names;
+mod permissions;
 mod podman;
 mod policy;
+mod policy_guide;
 mod projects;
 mod readme;
 mod restarts;
@@ -34,6 +36,7 @@ mod soak;
 mod swarm;
 mod traefik;
 mod update;
+mod uplinks;
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use serde_json::{Value, json};

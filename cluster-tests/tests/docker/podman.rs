@@ -12,6 +12,7 @@ use super::{
     policy::podman_labels_are_permissions,
     services::until_ready,
     until_driver,
+    uplinks::bridges_of_podman_are_closed,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,6 +57,12 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
 #[ignore = "needs root, Docker, Podman, nft and musl-gcc"]
 async fn generated_projects_behave_as_with_bridges() -> anyhow::Result<()> {
     generated::compare(RuntimeKind::Podman).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker, Podman and nft"]
+async fn policy_applies_at_every_address() -> anyhow::Result<()> {
+    bridges_of_podman_are_closed().await
 }
 
 async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result<()> {

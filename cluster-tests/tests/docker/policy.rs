@@ -56,7 +56,6 @@ pub(super) async fn podman_labels_are_permissions(
         podman run --detach --network podman --network guarded --name gift generous httpd -f -h /www";
     podman.podman(run, "").await?;
     until_driver(docker, "guarded", "weft").await?;
-    until_status(podman, "container gift is also in the network podman").await?;
 
     for (alias, server, is_permitted) in [
         ("web", "vault", true),

@@ -111,8 +111,12 @@ impl EngineHost {
 
     /// Opens a UDP socket on an address of the host.
     pub fn udp_socket(&self, address: SocketAddr) -> anyhow::Result<UdpSocket> {
-        let namespace = format!("/run/netns/{}", self.namespace.name);
-        udp_in(namespace.into(), address)
+        udp_in(self.network_namespace(), address)
+    }
+
+    /// Returns the path of the host's network namespace.
+    pub fn network_namespace(&self) -> PathBuf {
+        format!("/run/netns/{}", self.namespace.name).into()
     }
 
     /// Returns the process id of the daemon, if it runs.

@@ -179,6 +179,11 @@ impl Engines {
         host.shell(NEW_BOOT_ID, &[]).await.map(drop)
     }
 
+    /// Returns the network namespace of the hosts' gateway. It has an address after [`PublicDns::start`].
+    pub fn outside(&self) -> PathBuf {
+        format!("/run/netns/{}", self.underlay.name).into()
+    }
+
     /// Returns the hosts.
     pub fn hosts(&self) -> &[EngineHost] {
         &self.hosts

@@ -2,11 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Observation, Underlay, until};
+use cluster_tests::cluster::{
+    Cluster, ListedAddress, Namespace, Observation, Underlay, connect_in, until,
+};
 use futures_util::future::try_join_all;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::Value;
@@ -28,6 +30,9 @@ const SOURCES: [&str; 8] = ["web", "db", "job", "WEB", "c0", "c1", "host", "any"
 const BACKEND: &str = "backend";
 const SERVICE_PORT: u16 = 1_080;
 const PUBLISHED_PORT: u16 = 8_080;
+const DEFAULT_BRIDGE: &str = "podman0";
+/// The beginning of the name of a bridge with one container.
+const OWN_BRIDGE: &str = "own";
 
 /// A source, and the protocol and the ports if it has any.
 type Rule = (&'static str, Option<(&'static str, u16, u16)>);
@@ -91,6 +96,18 @@ impl PolicyLab {
         })
     }
 
+    /// The model for an address that Weft has not assigned. `None` if the result does not depend on the policy.
+    fn permits_other(&self, flow: &Flow, address: &ListedAddress) -> Option<bool> {
+        let (client, server, ..) = flow;
+        let is_enforced = self.mode == "enforce";
+        if address.interface != DEFAULT_BRIDGE && !address.interface.starts_with(OWN_BRIDGE) {
+            return (is_enforced && !self.permits(flow)).then_some(false);
+        }
+        // The hosts have no routes to each other's bridges.
+        let at = self.containers.get(client).map_or(0, |client| client.at);
+        (at == self.containers[server].at).then_some(client == "host" || !is_enforced)
+    }
+
     async fn start(seed: u64) -> anyhow::Result<Self> {
         let cluster = Cluster::start_on(WEFT, Underlay::create(NODES as u8)?, NODES).await?;
         let encryption = ["", "--encrypted"][seed as usize % 2];
@@ -130,6 +147,8 @@ impl PolicyLab {
         let alias = ALIASES[self.rng.random_range(0..ALIASES.len())];
         let rules = self.random_rules(3);
         let container = Container::start(&self.cluster[at], &name, alias, &text(&rules)).await?;
+        let host = self.cluster.underlay()?.host(at);
+        add_uplinks(host, &container.sandbox, self.started + 2)?;
         let modelled = Modelled {
             container,
             at,
@@ -267,6 +286,11 @@ impl PolicyLab {
 
     async fn until_connections_match(&self, change: &str) -> anyhow::Result<()> {
         let underlay = self.cluster.underlay()?;
+        let mut listed = BTreeMap::from([("host", ListedAddress::all(&underlay.host(0).path())?)]);
+        for (name, modelled) in &self.containers {
+            let sandbox = modelled.container.sandbox.path();
+            listed.insert(name.as_str(), ListedAddress::all(&sandbox)?);
+        }
         let mut attempts = Vec::new();
         for flow in self.flows() {
             let (client, server, protocol, port) = &flow;
@@ -278,21 +302,35 @@ impl PolicyLab {
                 targets.extend(self.service.iter().map(|address| (*address, SERVICE_PORT)));
             }
             let is_expected = self.mode != "enforce" || self.permits(&flow);
-            for to in targets {
+            for to in targets.into_iter().map(SocketAddr::from) {
                 attempts.push((from, *protocol, to, is_expected, format!("{flow:?}")));
+            }
+            let assigned = &self.containers[server].container.addresses;
+            for address in &listed[server.as_str()] {
+                if assigned.contains(&address.ip) || (address.is_link_local() && *protocol == UDP) {
+                    continue;
+                }
+                let Some(is_expected) = self.permits_other(&flow, address) else {
+                    continue;
+                };
+                let mut on_link = listed[client.as_str()].clone();
+                on_link.retain(|own| own.interface == address.interface);
+                for to in address.destinations(*port, &on_link) {
+                    attempts.push((from, *protocol, to, is_expected, format!("{flow:?}")));
+                }
             }
         }
         // The client of a published port keeps its address, except on loopback.
         for (at, protocol) in (0..NODES).flat_map(|at| [(at, TCP), (at, UDP)]) {
             for address in [underlay.address((at + 1) % NODES), [127, 0, 0, 1].into()] {
-                let to = (address, PUBLISHED_PORT);
+                let to = SocketAddr::new(address, PUBLISHED_PORT);
                 attempts.push((underlay.host(at), protocol, to, true, format!("host {at}")));
             }
         }
         until(&format!("the connections after {change}"), async || {
             let results = attempts
                 .iter()
-                .map(|(from, protocol, to, ..)| reaches(from, protocol, *to));
+                .map(|(from, protocol, to, ..)| reaches_scoped(from, protocol, *to));
             let results = attempts.iter().zip(try_join_all(results).await?);
             let wrong = results.filter(|((.., is_expected, _), result)| result != is_expected);
             let wrong = wrong.map(|((_, protocol, to, _, flow), result)| {
@@ -305,6 +343,46 @@ impl PolicyLab {
         })
         .await
     }
+}
+
+/// Connects a sandbox to the default bridge of Podman, and to a bridge of its own. The host routes between the own bridges.
+/// Each interface has the name of its bridge.
+fn add_uplinks(host: &Namespace, sandbox: &Namespace, number: usize) -> anyhow::Result<()> {
+    let without_dad = "echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad";
+    sandbox.shell(without_dad)?;
+    host.shell(without_dad)?;
+    host.shell("cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding")?;
+    let own = format!("{OWN_BRIDGE}{number}");
+    for (bridge, subnet) in [(DEFAULT_BRIDGE, 1), (own.as_str(), number)] {
+        host.shell(&format!(
+            "if ! ip link show {bridge}; then
+                 ip link add {bridge} address 02:20:00:00:00:{subnet:02x} type bridge
+                 ip address add 172.20.{subnet}.1/24 dev {bridge}
+                 ip address add fd20:{subnet}::1/64 dev {bridge} nodad
+                 ip link set {bridge} up
+             fi
+             ip link add port{subnet}-{number} type veth peer name {bridge} netns {}
+             ip link set port{subnet}-{number} master {bridge} up",
+            sandbox.path().display()
+        ))?;
+        sandbox.shell(&format!(
+            "ip link set {bridge} up
+             ip address add 172.20.{subnet}.{number}/24 dev {bridge}
+             ip address add fd20:{subnet}::{number}/64 dev {bridge} nodad"
+        ))?;
+    }
+    let routes = format!(
+        "ip route add 172.20.0.0/16 via 172.20.{number}.1; ip route add fd20::/24 via fd20:{number}::1"
+    );
+    sandbox.shell(&routes).map(drop)
+}
+
+/// As [`reaches`], and also for TCP to a link-local address.
+async fn reaches_scoped(from: &Namespace, protocol: &str, to: SocketAddr) -> anyhow::Result<bool> {
+    if matches!(to, SocketAddr::V6(scoped) if scoped.scope_id() != 0) {
+        return Ok(connect_in(&from.path(), None, to).await?.is_ok());
+    }
+    reaches(from, protocol, (to.ip(), to.port())).await
 }
 
 fn text(rules: &[Rule]) -> String {

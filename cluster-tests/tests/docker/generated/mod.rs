@@ -17,7 +17,7 @@ use self::{
     differences::{DOCUMENTED, Difference},
     life::{LifeHistory, LifeRun, ProjectLife},
     project::{Project, Variant},
-    questions::{Answers, Questioner},
+    questions::{Answers, Question, Questioner},
     runtime::Runtime,
 };
 use super::WEFT;
@@ -132,6 +132,7 @@ async fn compare_project(
     }
     .ask_all()
     .await?;
+    ensure_bound_sockets_work(&expected)?;
     runtime.remove_all(engines).await?;
 
     let variant = Variant::Weft;
@@ -153,6 +154,24 @@ async fn compare_project(
     .await?;
 
     explain(runtime, project, &expected, &actual)
+}
+
+/// The control with bridges: equal failures in both variants would otherwise pass.
+fn ensure_bound_sockets_work(answers: &Answers) -> anyhow::Result<()> {
+    let is_asked = answers
+        .keys()
+        .any(|(_, question)| *question == Question::BoundClient);
+    for wanted in [
+        Question::BoundClient,
+        Question::BoundServer("tcp"),
+        Question::BoundServer("udp"),
+    ] {
+        let works = answers
+            .iter()
+            .any(|((_, question), answer)| *question == wanted && answer == "true");
+        ensure!(works || !is_asked, "{wanted:?} fails with bridges");
+    }
+    Ok(())
 }
 
 /// Waits until both hosts list the containers of their networks under their final names.

@@ -12,6 +12,8 @@ use cluster_tests::cluster::PublicDns;
 pub(super) const IMAGE: &str = "resolvers";
 /// The first id of the user namespaces.
 pub(super) const FIRST_ID: u32 = 200_000;
+/// The published port of the servers that bind an address of their container.
+pub(super) const BOUND_PORT: u16 = 3_000;
 const NETWORKS: [&str; 5] = ["back", "default", "front", "mid.net", "zone"];
 const SERVICES: [&str; 6] = ["web", "db", "cache", "job_runner", "proxy", "api"];
 /// They collide with each other, with services and with public names.
@@ -86,7 +88,7 @@ pub(super) struct ServiceAttachment {
     gateway_priority: i8,
 }
 
-/// What a container permits besides HTTP and established connections.
+/// What a container permits besides HTTP, [`BOUND_PORT`] and established connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ContainerFirewall {
     /// The loopback interface and port 53.
@@ -261,6 +263,7 @@ impl Project {
         let main = self
             .containers()
             .find(|(name, _)| service.sidecar_of.as_ref() == Some(name));
+        let ports = ["tcp", "udp"].map(|protocol| format!("{BOUND_PORT}/{protocol}"));
         let mut definition = json!({
             "image": IMAGE,
             "command": service.command(),
@@ -269,6 +272,7 @@ impl Project {
             "scale": service.replicas,
             "networks": main.is_none().then(|| networks.collect::<Map<_, _>>()),
             "network_mode": main.map(|(_, main)| format!("service:{}", main.name)),
+            "ports": (!self.is_isolated(service)).then_some(ports),
             "hostname": service.host_name,
             "external_links": service.link.as_ref().map(|(target, alias)| [format!("{target}:{alias}")]),
             "dns": service.has_own_resolver.then_some([PublicDns::OTHER_SERVER]),

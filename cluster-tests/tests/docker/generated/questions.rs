@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context;
-use cluster_tests::cluster::{PublicDns, inside, open_in};
+use cluster_tests::cluster::{PublicDns, inside, open_in, reaches_bound_server};
 use futures_util::future::try_join_all;
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
@@ -18,9 +18,10 @@ use hickory_proto::{
 use nix::unistd::{Uid, setfsuid};
 
 use super::{
-    project::{EXTRA_HOST, Project, Variant},
+    project::{BOUND_PORT, EXTRA_HOST, Project, Variant},
     runtime::{BLOCKED_USER, RunningContainer, Runtime},
 };
+use crate::uplinks::reaches_outside;
 
 /// The answer if the name server fails or cannot be asked.
 pub(super) const FAILED: &str = "failed";
@@ -53,6 +54,10 @@ pub(super) enum Question {
     Connection(String),
     /// A TCP connection to a machine outside.
     Outside(IpAddr),
+    /// Whether a client that binds one of its own addresses reaches that machine.
+    BoundClient,
+    /// Whether a server of this protocol that binds one of its own addresses gets its published port.
+    BoundServer(&'static str),
     /// The interface with the default route.
     DefaultInterface,
     /// The MTU of `eth0`.
@@ -123,7 +128,48 @@ impl Questioner<'_> {
             let ended = started.into_iter().filter_map(|thread| thread.join().ok());
             add(container, ended.collect());
         }
+        let asked = self
+            .containers
+            .iter()
+            .map(|container| self.bind_own_addresses(container));
+        for (container, found) in self.containers.iter().zip(try_join_all(asked).await?) {
+            add(container, found);
+        }
         Ok(answers)
+    }
+
+    /// One working address is enough, because only one of several bridges gets the published ports.
+    async fn bind_own_addresses(
+        &self,
+        container: &RunningContainer<'_>,
+    ) -> anyhow::Result<Vec<(Question, String)>> {
+        // Weft translates addresses only on the uplink of Docker.
+        if self.runtime.is_podman() {
+            return Ok(Vec::new());
+        }
+        let mut routed = self.project.networks_of(container.service);
+        routed.retain(|network| !network.is_internal);
+        let host = container.host.network_namespace();
+        let sandbox = &container.namespace;
+        let mut results: BTreeMap<Question, bool> = BTreeMap::new();
+        for (&own, name) in &container.addresses {
+            if own.is_ipv6() || routed.iter().all(|network| network.name != *name) {
+                continue;
+            }
+            let works = results.entry(Question::BoundClient).or_default();
+            *works = *works || reaches_outside(sandbox, Some(own)).await?;
+            for (&protocol, &port) in &container.published {
+                let published = SocketAddr::new(container.host.address().parse()?, port);
+                let bound = SocketAddr::new(own, BOUND_PORT);
+                let works = results.entry(Question::BoundServer(protocol)).or_default();
+                *works = *works
+                    || reaches_bound_server(protocol, &host, published, sandbox, bound).await?;
+            }
+        }
+        let answers = results.into_iter();
+        Ok(answers
+            .map(|(question, works)| (question, works.to_string()))
+            .collect())
     }
 
     /// Returns the names that the project defines.

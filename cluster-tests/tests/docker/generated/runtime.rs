@@ -6,7 +6,9 @@ use anyhow::Context;
 use cluster_tests::cluster::{EngineHost, Engines, PublicDns, inside};
 use serde_json::{Value, json};
 
-use super::project::{ContainerFirewall, FIRST_ID, IMAGE, Project, ProjectService, Variant};
+use super::project::{
+    BOUND_PORT, ContainerFirewall, FIRST_ID, IMAGE, Project, ProjectService, Variant,
+};
 use crate::{images, until_driver};
 
 /// The user that [`ContainerFirewall::AllButOneUser`] blocks.
@@ -38,6 +40,8 @@ pub(super) struct RunningContainer<'a> {
     pub(super) addresses: BTreeMap<IpAddr, String>,
     /// Its IPv4 address in the network that gives it a default route with Podman.
     pub(super) uplink: Option<IpAddr>,
+    /// The ports of the host that lead to [`BOUND_PORT`], by protocol.
+    pub(super) published: BTreeMap<&'static str, u16>,
 }
 
 impl Runtime {
@@ -230,6 +234,11 @@ impl Runtime {
                 .into_iter()
                 .filter_map(|text| Some((text?.parse().ok()?, network.clone())))
         });
+        let published = ["tcp", "udp"].into_iter().filter_map(|protocol| {
+            let bindings = &shown["NetworkSettings"]["Ports"][format!("{BOUND_PORT}/{protocol}")];
+            let port: u16 = bindings[0]["HostPort"].as_str()?.parse().ok()?;
+            Some((protocol, port))
+        });
         Ok(RunningContainer {
             name,
             id: shown["Id"].as_str().context("no id")?.to_owned(),
@@ -243,6 +252,7 @@ impl Runtime {
                 .parse()?,
             name_server: name_server.context("no name server")?.parse()?,
             addresses: addresses.collect(),
+            published: published.collect(),
             uplink: uplinks
                 .first()
                 .and_then(|(_, settings)| settings["IPAddress"].as_str()?.parse().ok()),
@@ -293,7 +303,7 @@ impl RunningContainer<'_> {
         let chain = |hook: &str, first: &str, rules: &str| {
             format!(
                 "chain {hook} {{ type filter hook {hook} priority 0; policy drop; {first} ct state established,related accept; \
-                 meta l4proto icmpv6 accept; tcp dport 80 accept; {rules}; }};"
+                 meta l4proto icmpv6 accept; tcp dport 80 accept; tcp dport {BOUND_PORT} accept; udp dport {BOUND_PORT} accept; {rules}; }};"
             )
         };
         let table = format!(

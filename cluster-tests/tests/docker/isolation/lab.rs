@@ -9,9 +9,10 @@ use std::{
     path::PathBuf,
 };
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    CommandOutput, EngineHost, Engines, IMAGE, Inbox, Origin, inside, serve_page,
+    CommandOutput, EngineHost, Engines, IMAGE, Inbox, ListedAddress, Observation, Origin, inside,
+    serve_page, until,
 };
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
@@ -82,6 +83,8 @@ pub(super) struct Sender {
     /// The index of its host.
     pub(super) host: usize,
     pub(super) origin: Origin,
+    /// Listed when the lab is complete.
+    pub(super) addresses: Vec<ListedAddress>,
     /// Its root directory.
     pub(super) root: PathBuf,
     /// The gateway of its Weft network, and an address there that Weft has not assigned.
@@ -102,6 +105,8 @@ pub(super) struct GuardedPair {
     pub(super) client: [IpAddr; 2],
     /// It permits only the client of the other member.
     pub(super) server: [IpAddr; 2],
+    /// All other addresses of the server.
+    pub(super) others: Vec<ListedAddress>,
 }
 
 impl Lab {
@@ -144,6 +149,23 @@ impl Lab {
         }
         for (role, host) in [(Role::User, 0), (Role::Root, 0), (Role::OtherMachine, 2)] {
             senders.push(program(&hosts[host], host, role)?);
+        }
+        for sender in &mut senders {
+            sender.addresses = ListedAddress::all(&sender.origin.namespace)?;
+        }
+        // The other machine routes the uplinks of a protected container through its member.
+        for address in guarded[0]
+            .others
+            .iter()
+            .filter(|address| !address.is_link_local())
+        {
+            let member = if address.ip.is_ipv4() {
+                "10.77.0.1"
+            } else {
+                "fd00:77::1"
+            };
+            let route = format!("ip route add {} via {member}", address.ip);
+            hosts[MEMBERS].shell(&route, &[]).await?;
         }
         let mut web = Command::new("nsenter");
         web.arg(format!("--net={}", namespace(&hosts[0])?.display()));
@@ -246,6 +268,7 @@ async fn start_containers(
             host: at,
             gateway: add_own_settings(&origin, network, at)?,
             origin,
+            addresses: Vec::new(),
             root: process.join("root"),
         });
         for network in TARGET_NETWORKS.into_iter().filter(|_| is_target) {
@@ -274,10 +297,21 @@ async fn start_guarded(
     );
     let variables = [("DOCKER_HOST", &*host.engine_socket())];
     let shown: Value = serde_json::from_str(&host.shell(&script, &variables).await?)?;
-    inbox.listen(format!("/proc/{}/ns/net", shown[1]["State"]["Pid"]).as_ref())?;
+    let sandbox = PathBuf::from(format!("/proc/{}/ns/net", shown[1]["State"]["Pid"]));
+    inbox.listen(&sandbox)?;
+    let server = addresses(&shown[1], GUARDED)?;
+    let others = until("the server has an uplink for each family", async || {
+        let mut others = ListedAddress::all(&sandbox)?;
+        others.retain(|address| !server.contains(&address.ip));
+        let uplinks = others.iter().filter(|address| !address.is_link_local());
+        ensure!(uplinks.count() >= 2, "{others:?}");
+        Ok(Observation::Satisfied(others))
+    })
+    .await?;
     Ok(GuardedPair {
         client: addresses(&shown[0], GUARDED)?,
-        server: addresses(&shown[1], GUARDED)?,
+        server,
+        others,
     })
 }
 
@@ -357,6 +391,7 @@ fn program(host: &EngineHost, at: usize, role: Role) -> anyhow::Result<Sender> {
         role,
         host: at,
         origin,
+        addresses: Vec::new(),
         root: "/".into(),
         gateway: None,
     })

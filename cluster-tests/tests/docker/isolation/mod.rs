@@ -46,6 +46,7 @@ enum Target {
     Container,
     PermittedByPolicy,
     DeniedByPolicy,
+    OtherAddresses,
     Service,
     PublishedPort,
     PlainTunnel,
@@ -67,7 +68,7 @@ enum Target {
 }
 
 /// The beginning of each row.
-const TARGETS: [(&str, Target); 21] = [
+const TARGETS: [(&str, Target); 22] = [
     ("a container", Target::Container),
     (
         "with `enforce`: a container that permits the sender",
@@ -77,6 +78,7 @@ const TARGETS: [(&str, Target); 21] = [
         "with `enforce`: a container that permits another",
         Target::DeniedByPolicy,
     ),
+    ("with `enforce`: the uplinks", Target::OtherAddresses),
     ("a service address", Target::Service),
     ("a published port", Target::PublishedPort),
     ("VXLAN, plain network: own", Target::PlainTunnel),

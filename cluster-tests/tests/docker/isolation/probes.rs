@@ -94,6 +94,7 @@ impl Planner<'_> {
             }
             Target::PermittedByPolicy => self.guarded((own + 1) % MEMBERS),
             Target::DeniedByPolicy => self.guarded(own % MEMBERS),
+            Target::OtherAddresses => self.other_addresses(own % MEMBERS),
             Target::Service => self.datagrams(self.lab.services.iter().copied()),
             Target::PublishedPort => self.published_ports(),
             Target::PlainTunnel => self.tunnel(TARGET_NETWORKS[0], &self.origins(&[])),
@@ -176,6 +177,16 @@ impl Planner<'_> {
             (address.to_string(), combine(&origins, [datagram]))
         });
         probe_variants.into()
+    }
+
+    /// Sends to all other addresses that the kernel lists for the protected container of a member.
+    fn other_addresses(&self, at: usize) -> Vec<(String, Variants)> {
+        let origins = self.origins(&self.lab.guarded[1 - at].client);
+        let addresses = self.lab.guarded[at].others.iter();
+        let destinations =
+            addresses.flat_map(|address| address.destinations(Inbox::PORT, &self.sender.addresses));
+        let variants = combine(&origins, destinations.map(Variant::Datagram));
+        vec![(String::new(), variants)]
     }
 
     /// Sends to each port at all addresses of its host.
