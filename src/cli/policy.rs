@@ -91,12 +91,13 @@ async fn watch(client: &Client, output: Output, network: Option<&str>) -> Result
                     denial.server,
                     port(denial)
                 );
-                if before.get(&flow) != Some(&denial.packets) {
+                let key = (flow.clone(), denial.sources.clone());
+                if before.get(&key) != Some(&denial.packets) {
                     let value = json!({ "network": network, "denial": denial });
                     let line = format!("{flow}, packets: {}; {}", denial.packets, remedy(denial));
                     output.each(&value, |_| printable(&line))?;
                 }
-                printed.insert(flow, denial.packets);
+                printed.insert(key, denial.packets);
             }
         }
         sleep(WATCH_EVERY).await;
@@ -197,6 +198,15 @@ fn show_denials(network: &NetworkDenials) -> String {
         }
         text += &format!("\n{}", table.render());
     }
+    let is_omitted = |denial: &Denial| {
+        let has_item = denial.allow.is_some()
+            && denial.port.is_some()
+            && network.labels.contains_key(&denial.server);
+        denial.address.is_none() && !has_item
+    };
+    if network.denials.iter().any(is_omitted) {
+        text += "\nno label is proposed for flows that need another alias, all ports, or more ports than fit into a label\n";
+    }
     text
 }
 
@@ -207,11 +217,15 @@ fn port(denial: &Denial) -> String {
 
 fn remedy(denial: &Denial) -> String {
     match (&denial.allow, denial.address) {
+        (Some(permission), _) if permission.ports.is_none() => format!(
+            "add {permission} to {ALLOW} of {}, which also opens all ports",
+            denial.server
+        ),
         (Some(permission), _) => format!("add {permission} to {ALLOW} of {}", denial.server),
         (None, Some(address)) => format!(
             "impossible: from {address}; only unicast between containers passes, with their own addresses"
         ),
-        (None, None) => format!("give {} an alias", denial.client),
+        (None, None) => format!("give {} an alias that no other service has", denial.client),
     }
 }
 

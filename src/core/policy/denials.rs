@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     AllowList, NetworkPolicy, Permission, PolicyElements, PolicyEndpoint, PolicyMode,
     PolicySnapshot, PolicySource,
+    clients::{ClientGroup, ClientNames, possible_stems},
     verdict::{has_permission, permits},
 };
 use crate::{
@@ -28,8 +29,6 @@ const NAMED_WITHIN: u64 = 10_000;
 const KEPT_FOR: u64 = 7 * 24 * 3_600_000;
 /// Milliseconds after which new packets of known flows are stored.
 const STORED_EVERY: u64 = 600_000;
-/// Number of denied ports of one client and server above which the suggested label has the client without ports.
-const SUGGESTED_PORTS_MAX: usize = 16;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
@@ -48,7 +47,7 @@ pub struct DeniedFlow {
     pub port: u16,
 }
 
-/// Flows from the containers with one name to one port of a container.
+/// Flows from the replicas or the jobs of one service to one port of a container.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Denial {
@@ -56,6 +55,9 @@ pub struct Denial {
     pub client: Name,
     /// The sources that include it.
     pub sources: BTreeSet<PolicySource>,
+    /// Whether the client is known to belong to no Compose project.
+    #[serde(default)]
+    is_standalone: bool,
     /// The name of the container, or the address if no label can permit the flow.
     pub server: String,
     /// The name under which a successor of that container would be found.
@@ -70,7 +72,7 @@ pub struct Denial {
     pub packets: u64,
     /// When the last one was noticed, in milliseconds since 1970.
     pub last_ms: u64,
-    /// The permission that it lacks; `None` if no label can permit it.
+    /// The permission that it lacks; `None` if no label can permit it, or only together with another service.
     pub allow: Option<Permission>,
 }
 
@@ -88,12 +90,12 @@ pub struct NetworkDenials {
     pub overflows: u64,
     /// The flows.
     pub denials: Vec<Denial>,
-    /// For each of their servers, the label `weft.allow` that would permit them all.
+    /// For each of their servers, the label `weft.allow` with their permissions for ports, unless it would be too large.
     pub labels: BTreeMap<String, String>,
 }
 
-/// What distinguishes the rows: the server, the client, the protocol and the port.
-type DenialKey = (String, String, u8, Option<Port>);
+/// What distinguishes the rows: the server, the clients, the sender of stray packets, the protocol and the port.
+type DenialKey = (String, ClientGroup, Option<Name>, u8, Option<Port>);
 
 /// The denied flows of one network on one node.
 #[derive(Debug)]
@@ -213,6 +215,16 @@ impl DenialLog {
     }
 }
 
+impl Denial {
+    fn names(&self) -> ClientNames<'_> {
+        ClientNames {
+            name: &self.client,
+            sources: &self.sources,
+            is_standalone: self.is_standalone,
+        }
+    }
+}
+
 impl NetworkDenials {
     fn empty(network: &NetworkRecord) -> Self {
         Self {
@@ -235,19 +247,19 @@ impl PolicySnapshot {
     ) -> NetworkDenials {
         let mut merged = NetworkDenials::empty(network);
         let mut all = BTreeMap::new();
+        let mut clients = self.endpoints.clients();
         for report in reports {
             merged.since_ms = merged.since_ms.max(report.since_ms);
             merged.overflows += report.overflows;
-            for denial in report.denials {
+            for mut denial in report.denials {
+                self.refresh_client(&mut denial);
+                clients.insert(denial.names());
                 merge(&mut all, denial);
             }
         }
         let mut lacking = BTreeMap::<String, (AllowList, Vec<Permission>)>::new();
         for mut denial in all.into_values() {
             let servers = self.servers(&denial);
-            if let [client] = &self.named(denial.client.as_str())[..] {
-                denial.sources.clone_from(&client.sources);
-            }
             let of_network = &self.policy.allow;
             let is_permitted = |server| permits(of_network, &denial.sources, server, denial.port);
             if denial.address.is_none()
@@ -256,7 +268,14 @@ impl PolicySnapshot {
             {
                 continue;
             }
-            if let Some(permission) = &denial.allow {
+            if denial.address.is_none() {
+                let source = clients.exclusive_source(denial.names());
+                denial.allow = source.map(|source| Permission::new(source, denial.port));
+            }
+            // A permission for another protocol would also open all ports.
+            if let Some(permission) = &denial.allow
+                && permission.ports.is_some()
+            {
                 let (_, items) = lacking.entry(denial.server.clone()).or_insert_with(|| {
                     let label = servers.first().and_then(|server| server.allow.clone().ok());
                     (label.unwrap_or_default(), Vec::new())
@@ -267,17 +286,41 @@ impl PolicySnapshot {
         }
         let labels = lacking.into_iter();
         merged.labels = labels
-            .map(|(server, (label, items))| (server, extended(&label, &items).to_string()))
+            .filter_map(|(server, (label, items))| Some((server, extended(&label, &items)?)))
             .collect();
         merged
     }
 
-    /// Returns the containers with the name of the server, or else its successors.
+    /// Gives a flow the current aliases of its client, unless different services have a container of that name.
+    fn refresh_client(&self, denial: &mut Denial) {
+        let mut found = self.named(denial.client.as_str());
+        found.retain(|client| client.record.name == denial.client && !client.is_pending);
+        if let [client, others @ ..] = &found[..]
+            && others
+                .iter()
+                .all(|other| other.names().group() == client.names().group())
+        {
+            denial.sources.clone_from(&client.sources);
+            denial.is_standalone = client.is_standalone;
+        }
+    }
+
+    /// Returns the containers with the name of the server, or else its successors. A container of another project is none.
     fn servers(&self, denial: &Denial) -> Vec<PolicyEndpoint> {
-        let alias = denial.server_alias.as_ref().map(PolicySource::to_string);
-        let names = [denial.server.clone()].into_iter().chain(alias);
-        let mut found = names.map(|name| self.named(&name));
-        found.find(|named| !named.is_empty()).unwrap_or_default()
+        let mut found = self.named(&denial.server);
+        found.retain(|server| server.record.name.as_str() == denial.server);
+        if found.is_empty()
+            && let Some(alias) = &denial.server_alias
+        {
+            let name = denial.server.to_ascii_lowercase();
+            found = self.named(&alias.to_string());
+            found.retain(|server| {
+                let stems = server.names().group().stems;
+                (server.is_standalone && stems.is_empty())
+                    || possible_stems(&name).any(|(stem, _)| stems.contains(stem))
+            });
+        }
+        found
     }
 
     fn named(&self, name: &str) -> Vec<PolicyEndpoint> {
@@ -306,6 +349,7 @@ fn name(
     let stray = Denial {
         client: client.record.name.clone(),
         sources: client.sources.clone(),
+        is_standalone: client.is_standalone,
         server: flow.server.to_string(),
         server_alias: None,
         address: Some(flow.client),
@@ -320,10 +364,11 @@ fn name(
     }
     let server =
         server.filter(|end| !permits(elements.of_network(), &client.sources, end, port))?;
-    let source = client.preferred_source();
+    // Only release 0.4.0 shows this source. Later ones select it when they merge the reports.
+    let source = client.names().preferred_source(|_| true);
     Some(Denial {
         server: server.record.name.to_string(),
-        server_alias: server.preferred_source(),
+        server_alias: server.names().preferred_source(|_| true),
         address: None,
         allow: source.map(|source| Permission::new(source, port)),
         ..stray
@@ -331,9 +376,14 @@ fn name(
 }
 
 fn merge(all: &mut BTreeMap<DenialKey, Denial>, mut denial: Denial) {
-    let source = denial.allow.as_ref().map(|item| item.source.to_string());
-    let client = source.unwrap_or(denial.client.to_string());
-    let key = (denial.server.clone(), client, denial.protocol, denial.port);
+    let stray_sender = denial.address.map(|_| denial.client.clone());
+    let key = (
+        denial.server.clone(),
+        denial.names().group(),
+        stray_sender,
+        denial.protocol,
+        denial.port,
+    );
     if let Some(other) = all.remove(&key) {
         let packets = denial.packets.saturating_add(other.packets);
         if other.last_ms > denial.last_ms {
@@ -344,17 +394,9 @@ fn merge(all: &mut BTreeMap<DenialKey, Denial>, mut denial: Denial) {
     all.insert(key, denial);
 }
 
-/// Adds permissions to a label. A source with many ports gets all, as for a server that opens ports on demand.
-fn extended(label: &AllowList, items: &[Permission]) -> AllowList {
-    let mut counts = BTreeMap::<&PolicySource, usize>::new();
-    for item in items {
-        *counts.entry(&item.source).or_default() += 1;
-    }
-    let items = items.iter().map(|item| Permission {
-        source: item.source.clone(),
-        ports: item
-            .ports
-            .filter(|_| counts[&item.source] <= SUGGESTED_PORTS_MAX),
-    });
-    items.chain(label.iter().cloned()).collect()
+/// Adds permissions to a label; `None` if it would exceed a limit.
+fn extended(label: &AllowList, items: &[Permission]) -> Option<String> {
+    let all: AllowList = items.iter().chain(label.iter()).cloned().collect();
+    let text = all.to_string();
+    text.parse::<AllowList>().is_ok().then_some(text)
 }

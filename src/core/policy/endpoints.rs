@@ -5,7 +5,11 @@ use std::{
     net::IpAddr,
 };
 
-use super::{ALLOW, AllowError, AllowList, NetworkPolicy, PolicySource, label::LENGTH_MAX};
+use super::{
+    ALLOW, AllowError, AllowList, NetworkPolicy, PolicySource,
+    clients::{ClientNames, KnownClients},
+    label::LENGTH_MAX,
+};
 use crate::{
     keys,
     model::{
@@ -18,8 +22,6 @@ use crate::{
 
 /// The only label of a container until its runtime reports the real ones.
 pub const PENDING_LABEL: &str = keys::PENDING;
-/// Number of hexadecimal digits in a name that an engine derives from an id.
-const SHORT_ID: usize = 12;
 
 /// The entries of the endpoints. Its size is proportional to their number.
 #[derive(Debug, Default)]
@@ -46,6 +48,8 @@ pub struct PolicyEndpoint {
     pub allow: Result<AllowList, AllowError>,
     /// Whether its names and its label are not known yet.
     pub is_pending: bool,
+    /// Whether it belongs to no Compose project.
+    pub(super) is_standalone: bool,
 }
 
 /// Returns the entry of a container with these labels; `None` if it needs none.
@@ -111,6 +115,7 @@ impl PolicyEndpoints {
         let indexed = self.index.get(id)?;
         let node = indexed.node?;
         let record = self.records.get(&id).cloned().unwrap_or_default();
+        let is_standalone = record.alias.is_none();
         let alias = record.alias.map(|name| name.as_str().to_ascii_lowercase());
         let names = self.index.names(id).into_iter().chain(alias);
         let sources = if self.outdated_nodes.contains(&node) {
@@ -130,12 +135,21 @@ impl PolicyEndpoints {
             sources,
             allow: record.allow.parse(),
             is_pending: record.is_pending,
+            is_standalone,
         })
     }
 
     /// Returns all endpoints.
     pub fn all(&self) -> impl Iterator<Item = PolicyEndpoint> {
         self.index.ids().into_iter().filter_map(|id| self.get(id))
+    }
+
+    pub(super) fn clients(&self) -> KnownClients {
+        let mut clients = KnownClients::default();
+        for endpoint in self.all().filter(|endpoint| !endpoint.is_pending) {
+            clients.insert(endpoint.names());
+        }
+        clients
     }
 
     /// Returns the endpoint with an address. Of several, only that of `own` counts.
@@ -157,15 +171,11 @@ impl PolicyEndpoints {
 }
 
 impl PolicyEndpoint {
-    /// Returns the source that a label should name for it. An alias outlives the container, and includes its replicas.
-    pub(super) fn preferred_source(&self) -> Option<PolicySource> {
-        let own = self.record.name.as_str().to_ascii_lowercase();
-        let rank = |source: &&PolicySource| {
-            let name = source.to_string();
-            let is_id = name.len() == SHORT_ID && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-            // Compose makes the name of a service a part of the names of its containers.
-            (is_id, name == own, !own.contains(&name), name.len())
-        };
-        self.sources.iter().min_by_key(rank).cloned()
+    pub(super) fn names(&self) -> ClientNames<'_> {
+        ClientNames {
+            name: &self.record.name,
+            sources: &self.sources,
+            is_standalone: self.is_standalone,
+        }
     }
 }

@@ -10,6 +10,7 @@
 //!
 //! **Invariant:** what is unknown or invalid permits no connection.
 
+mod clients;
 mod denials;
 mod elements;
 mod endpoints;

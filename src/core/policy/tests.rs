@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use super::*;
 use crate::{
     model::{
-        ContainerLabels, EndpointId, EndpointRecord, Mac, Name, NamesRecord, NetworkId,
+        ContainerLabels, DnsName, EndpointId, EndpointRecord, Mac, Name, NamesRecord, NetworkId,
         NetworkRecord, NodeId, PolicyRecord, Port, Prefix, TableEntry, UnixMillis,
     },
     tables::{ENDPOINTS, NAMES, POLICY},
@@ -185,6 +185,103 @@ fn denial_keeps_its_names_after_the_client_and_ends_with_the_permission() {
     assert_eq!(permitted.denials, []);
 }
 
+#[test]
+fn clients_of_two_projects_have_their_own_rows_and_sources() {
+    for names in [["blog-app-1", "cloud-app-1"], ["first", "second"]] {
+        let mut lab = PolicyLab::with_database();
+        lab.start_service(2, names[0], &["app", "blog"], "");
+        lab.start_service(3, names[1], &["app", "cloud"], "");
+
+        let log = lab.record(&[(2, 80), (3, 80)]);
+
+        assert_eq!(lab.proposals(&log), ["blog:80", "cloud:80"]);
+    }
+}
+
+#[test]
+fn proposal_excludes_a_namesake_that_starts_later() {
+    let mut lab = PolicyLab::with_database();
+    lab.start_service(2, "shop-web-1", &["web", "0123456789ab"], "");
+    let log = lab.record(&[(2, 80)]);
+    assert_eq!(lab.proposals(&log), ["web:80"]);
+
+    lab.start_service(3, "blog-web-1", &["web"], "");
+    let alone = lab.proposals(&log);
+    let (_, traced) = lab
+        .snapshot
+        .explain(EndpointId(2), EndpointId(1), None)
+        .unwrap();
+    lab.start_service(4, "shop-web-2", &["web"], "");
+
+    assert_eq!(alone, ["shop-web-1:80"]);
+    assert!(traced.contains("add shop-web-1 to"), "{traced}");
+    assert_eq!(lab.proposals(&log), ["none"]);
+}
+
+#[test]
+fn replicas_and_jobs_have_one_row_each() {
+    let mut lab = PolicyLab::with_database();
+    for number in 2..4 {
+        lab.start_service(number, &format!("shop_web_{number}"), &["web"], "");
+        lab.start_service(
+            number + 2,
+            &format!("shop_web_run_{number:a>12}"),
+            &["web"],
+            "",
+        );
+        lab.start(number + 4, &["cron"], "");
+    }
+    let log = lab.record(&Vec::from_iter((2..8).map(|client| (client, 80))));
+    assert_eq!(lab.proposals(&log), ["cron:80", "web:80", "web:80"]);
+
+    lab.start_service(8, "blog_web_1", &["web"], "");
+
+    assert_eq!(lab.proposals(&log), ["cron:80", "none", "none"]);
+}
+
+#[test]
+fn label_has_only_the_listed_ports() {
+    let mut lab = PolicyLab::with_database();
+    lab.start(2, &["web"], "");
+
+    let [many, too_many] = [20, 2_000].map(|last| {
+        let log = lab.record(&Vec::from_iter((0..=last).map(|port| (2, port))));
+        lab.merge(&log).labels
+    });
+
+    let expected = Vec::from_iter((1..=20).map(|port| format!("web:{port}")));
+    assert_eq!(many["shop-db-1"], expected.join(", "));
+    assert!(too_many.is_empty());
+}
+
+#[test]
+fn server_of_another_project_is_no_successor() {
+    let mut lab = PolicyLab::with_database();
+    lab.start(2, &["web"], "");
+    let log = lab.record(&[(2, 80)]);
+
+    lab.start_service(1, "blog-db-1", &["db"], "any");
+    let with_namesake = lab.merge(&log);
+    lab.start_service(3, "shop-db-2", &["db"], "web:80");
+
+    assert_eq!(with_namesake.labels["shop-db-1"], "web:80");
+    assert_eq!(lab.merge(&log).denials, []);
+}
+
+#[test]
+fn log_of_release_0_4_0_gets_an_exclusive_source() {
+    let mut lab = PolicyLab::with_database();
+    lab.start_service(2, "shop-web-1", &["web"], "");
+    let mut stored = serde_json::json!(lab.record(&[(2, 80)]).report(&network(&[])));
+    let row = stored["denials"][0].as_object_mut().unwrap();
+    row.remove("is_standalone").unwrap();
+    lab.start_service(2, "blog-web-1", &["web"], "");
+
+    let log = DenialLog::restore(serde_json::from_value(stored).unwrap());
+
+    assert_eq!(lab.proposals(&log), ["shop-web-1:80"]);
+}
+
 /// The elements of one node, and the sets of its kernel.
 struct PolicyLab {
     elements: PolicyElements,
@@ -210,6 +307,60 @@ impl PolicyLab {
             self.handle(number, &entry, true);
         }
         self.apply();
+    }
+
+    fn with_database() -> Self {
+        let mut lab = Self::new("");
+        lab.start_service(1, "shop-db-1", &["db"], "");
+        lab
+    }
+
+    /// Starts a container of Compose. The first alias is its service.
+    fn start_service(&mut self, number: u8, name: &str, aliases: &[&str], label: &str) {
+        let [endpoint, names, _] = entries(number, aliases, label);
+        let mut record = ENDPOINTS.read_record(&endpoint.value).unwrap();
+        record.name = Name::new(name).unwrap();
+        let policy = PolicyRecord {
+            allow: label.to_owned(),
+            alias: DnsName::new(aliases[0]).ok(),
+            is_pending: false,
+        };
+        for entry in [
+            ENDPOINTS.entry(&record.id, &record),
+            names,
+            POLICY.entry(&record.id, &policy),
+        ] {
+            self.handle(number, &entry, true);
+        }
+        self.apply();
+    }
+
+    /// Records two packets from each client to a port of container 1.
+    fn record(&self, flows: &[(u8, u16)]) -> DenialLog {
+        let flows = flows.iter().map(|&(client, port)| DeniedFlow {
+            stray_sender: None,
+            client: address(client),
+            server: address(1),
+            protocol: 6,
+            port,
+        });
+        let now = UnixMillis(1);
+        let mut log = DenialLog::new(now);
+        log.handle_flows(flows.map(|flow| (flow, 2)).collect(), now);
+        log.name_flows(&self.snapshot.policy, &self.elements, &BTreeSet::new(), now);
+        log
+    }
+
+    fn merge(&self, log: &DenialLog) -> NetworkDenials {
+        let record = network(&[]);
+        self.snapshot
+            .merge_denials(&record, vec![log.report(&record)])
+    }
+
+    fn proposals(&self, log: &DenialLog) -> Vec<String> {
+        let rows = self.merge(log).denials.into_iter();
+        rows.map(|row| row.allow.map_or("none".to_owned(), |item| item.to_string()))
+            .collect()
     }
 
     fn handle(&mut self, number: u8, entry: &TableEntry, exists: bool) {

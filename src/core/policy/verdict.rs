@@ -52,11 +52,16 @@ impl PolicySnapshot {
             }
         }
         let ports = port.map_or("any port".to_owned(), |port| port.to_string());
-        let remedy = match (&server.allow, client.preferred_source()) {
+        let source = self.endpoints.clients().exclusive_source(client.names());
+        let remedy = match (&server.allow, source) {
             _ if server.is_pending => format!("the labels of {to} are not known yet"),
             (Err(error), _) => format!("{ALLOW} of {to} is invalid: {error}"),
             (Ok(_), Some(source)) => {
                 format!("add {} to {ALLOW} of {to}", Permission::new(source, port))
+            }
+            _ if client.is_pending => format!("the names of {from} are not known yet"),
+            (Ok(_), None) if !client.sources.is_empty() => {
+                format!("give {from} an alias that no other service has")
             }
             (Ok(_), None) => format!("{from} needs another name, or a newer weft on its node"),
         };
