@@ -11,7 +11,7 @@ use weft_core::{
     keys,
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
     overlay::{ENCRYPTED_OPTION, is_encrypted},
-    policy::{MODE_OPTION, NetworkPolicy, differing_option},
+    policy::{ALLOW, AllowList, MODE_OPTION, NetworkPolicy, Permission, differing_option},
 };
 
 pub(super) use weft_controller::DEFINITION_OPTION;
@@ -30,6 +30,8 @@ const ADDED_BY_ENGINE: [&str; 2] = [
     "com.docker.network.enable_ipv4",
     "com.docker.network.enable_ipv6",
 ];
+/// Maximum size of the permissions of former files, in bytes. Beyond it, the oldest are evicted, and count as new again.
+const FORMER_BYTES_MAX: usize = 8 * 1024;
 
 pub(super) type TextOptions = BTreeMap<String, String>;
 
@@ -42,6 +44,9 @@ pub(super) struct NetworkDefinition {
     pub(super) ipam_options: TextOptions,
     /// Its address ranges and auxiliary addresses.
     pub(super) ranges: BTreeSet<String>,
+    /// The items of `weft.allow` in the former files, the newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) former_allow: Vec<String>,
 }
 
 impl NetworkDefinition {
@@ -65,10 +70,11 @@ impl NetworkDefinition {
     /// Returns the update that gives a network this definition; `None` if it has it, or has none.
     ///
     /// Options that the file has not changed stay, and so do the encryption and the ranges. The policy only gets a stricter mode,
-    /// because the file of one host may be out of date.
+    /// and no permission that was removed, because the file of one host may be out of date. The status reports the difference.
     pub(super) fn update_of(&self, network: &NetworkRecord) -> Option<UpdateNetwork> {
         let before = Self::of(network)?;
-        let after = Self {
+        let mut after = Self {
+            former_allow: before.former_allow.clone(),
             ranges: before.ranges.clone(),
             ..self.clone()
         };
@@ -88,6 +94,15 @@ impl NetworkDefinition {
         {
             tracing::warn!(network = %network.name, "a Compose file asks for a weaker policy, ignored: use `weft network update`");
         }
+        after.former_allow = before.known_permissions();
+        if let Some(text) = options.get_mut(ALLOW)
+            && let Ok(requested) = text.parse::<AllowList>()
+        {
+            let granted = after.granted(&requested, &NetworkPolicy::of(network).allow);
+            if granted != requested {
+                *text = granted.to_string();
+            }
+        }
         options.insert(DEFINITION_OPTION.to_owned(), after.encode());
         let removed = before.options.into_keys().filter(|name| {
             !self.options.contains_key(name)
@@ -98,6 +113,49 @@ impl NetworkDefinition {
             options,
             remove_options: removed.collect(),
         })
+    }
+
+    /// Gives the options of a new network with this definition the policy of the network that it replaces.
+    pub(super) fn inherit_policy(mut self, replaced: &NetworkRecord, options: &mut TextOptions) {
+        options.remove(ALLOW);
+        for name in [MODE_OPTION, ALLOW] {
+            if let Some(value) = replaced.options.get(name) {
+                options.insert(name.to_owned(), value.clone());
+            }
+        }
+        self.former_allow = Self::of(replaced).unwrap_or_default().known_permissions();
+        options.insert(DEFINITION_OPTION.to_owned(), self.encode());
+    }
+
+    /// Returns the permissions of this file and of the former ones.
+    fn known_permissions(&self) -> Vec<String> {
+        let own = self
+            .options
+            .get(ALLOW)
+            .and_then(|text| text.parse::<AllowList>().ok())
+            .unwrap_or_default();
+        let mut seen = BTreeSet::new();
+        let mut size = 0;
+        own.iter()
+            .map(Permission::to_string)
+            .chain(self.former_allow.iter().cloned())
+            .filter(|item| seen.insert(item.clone()))
+            .take_while(|item| {
+                size += item.len();
+                size <= FORMER_BYTES_MAX
+            })
+            .collect()
+    }
+
+    /// Returns the requested permissions without those that were removed. A narrower one that has replaced them stays.
+    fn granted(&self, requested: &AllowList, current: &AllowList) -> AllowList {
+        let is_removed = |item: &&Permission| {
+            self.former_allow.contains(&item.to_string()) && !current.includes(item)
+        };
+        let removed: AllowList = requested.iter().filter(is_removed).cloned().collect();
+        let narrower = current.iter().filter(|item| removed.includes(item));
+        let others = requested.iter().filter(|item| !is_removed(item));
+        others.chain(narrower).cloned().collect()
     }
 }
 
@@ -193,4 +251,75 @@ pub(super) fn usage(driver: &str) -> String {
     format!(
         "use `docker network create --driver {driver} --ipam-driver {driver} NAME`, or in a Compose file `networks: {{default: {{driver: {driver}, ipam: {{driver: {driver}}}}}}}`"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::model::{Name, NetworkId};
+
+    use super::*;
+
+    #[test]
+    fn file_grants_new_permissions_but_no_removed_ones() {
+        let mut network = created("debug, proxy");
+
+        for (requested, granted) in [
+            ("proxy:80", "proxy:80"),
+            ("debug, proxy", "proxy:80"),
+            ("backup, debug, proxy:80", "backup, proxy:80"),
+            ("backup", "backup"),
+        ] {
+            apply(&mut network, requested);
+
+            assert_eq!(network.options[ALLOW], granted, "{requested}");
+        }
+    }
+
+    #[test]
+    fn permission_that_a_command_has_restored_stays() {
+        let mut network = created("debug");
+        apply(&mut network, "proxy");
+        network.options.insert(ALLOW.to_owned(), "debug".to_owned());
+
+        apply(&mut network, "backup, debug");
+
+        assert_eq!(network.options[ALLOW], "backup, debug");
+    }
+
+    #[test]
+    fn removed_permissions_do_not_return_with_a_replaced_network() {
+        let mut old = created("debug");
+        apply(&mut old, "proxy");
+        old.options.remove(ALLOW);
+        let mut new = created("proxy");
+
+        file("proxy").inherit_policy(&old, &mut new.options);
+        apply(&mut new, "backup, debug, proxy");
+
+        assert_eq!(new.options[ALLOW], "backup");
+    }
+
+    fn file(allow: &str) -> NetworkDefinition {
+        NetworkDefinition {
+            options: [(ALLOW.to_owned(), allow.to_owned())].into(),
+            ..NetworkDefinition::default()
+        }
+    }
+
+    fn created(allow: &str) -> NetworkRecord {
+        let mut options = file(allow).options;
+        options.insert(DEFINITION_OPTION.to_owned(), file(allow).encode());
+        NetworkRecord {
+            id: NetworkId(1),
+            name: Name::new("shop").unwrap(),
+            driver: Name::new("overlay").unwrap(),
+            options,
+            subnets: Vec::new(),
+        }
+    }
+
+    fn apply(network: &mut NetworkRecord, allow: &str) {
+        let update = file(allow).update_of(network).unwrap();
+        network.options.extend(update.options);
+    }
 }

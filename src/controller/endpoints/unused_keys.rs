@@ -9,19 +9,23 @@ use serde::Deserialize;
 use weft_core::{
     diagnosis::{
         fault::{FaultCode, FaultSubject, NodeFault},
-        quote,
+        label, quote,
     },
     keys::{self, KeyError, KeyPlace},
     model::{ContainerLabels, NetworkId, NetworkRecord, printable},
+    policy::{AllowList, NetworkPolicy},
     tables::CONTAINER_LABELS,
 };
 use weft_store::{EndpointIndex, StoredEndpoint};
 
 use super::properties::record;
-use crate::context::{
-    OVERLAY,
-    faults::{FaultInputs, FaultSource, FoundFaults},
-    local_store::LocalStore,
+use crate::{
+    PROJECT_LABEL,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
+    },
 };
 
 /// Maximum number of such labels of a container, and of characters of each text. Further labels are reported when these are corrected.
@@ -32,11 +36,12 @@ const COMBINED: [&str; 3] = [keys::ALLOW, keys::NETWORK, keys::REPLICAS];
 
 pub(super) struct UnusedKeys(pub(super) LocalStore);
 
-/// The part of a network's definition in Docker that Weft only copies.
+/// The part of a network's definition in Docker that Weft copies, and may not apply.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct CopiedDefinition {
     labels: BTreeMap<String, String>,
+    options: BTreeMap<String, String>,
     ipam_options: BTreeMap<String, String>,
 }
 
@@ -170,6 +175,9 @@ fn definition_warnings(network: &NetworkRecord) -> Vec<NodeFault> {
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
     let mut faults = Vec::new();
+    if definition.labels.contains_key(PROJECT_LABEL) {
+        faults.extend(policy_warnings(network, &definition.options));
+    }
     for (kind, place, pairs) in [
         ("label", KeyPlace::NetworkLabel, definition.labels),
         (
@@ -184,6 +192,47 @@ fn definition_warnings(network: &NetworkRecord) -> Vec<NodeFault> {
                 faults.push(fault.with_remedy(": ", "options belong in `driver_opts` or `--opt`"));
             }
         }
+    }
+    faults
+}
+
+/// Reports where the options of the last Compose file permit more than the network does.
+fn policy_warnings(network: &NetworkRecord, options: &BTreeMap<String, String>) -> Vec<NodeFault> {
+    let name = &network.name;
+    let warning = |what: String, option: String| {
+        let message = format!("a Compose file of network {name} has {what}");
+        let remedy = format!(
+            "correct the file and run `docker compose down` and `up`, or apply it with `weft network update {name} --option {}`",
+            quote(&option)
+        );
+        let fault = FaultCode::IgnoredInput.warning(FaultSubject::Network(network.id), message);
+        fault.with_remedy(": ", remedy)
+    };
+    let current = NetworkPolicy::of(network);
+    let requested = NetworkPolicy::read(&network.driver, options);
+    let mut faults = Vec::new();
+    if options.contains_key(keys::POLICY) && requested.mode < current.mode {
+        let option = format!("{}={}", keys::POLICY, label(requested.mode));
+        faults.push(warning(
+            format!("{option}, but cannot weaken the policy"),
+            option,
+        ));
+    }
+    let removed = requested
+        .allow
+        .iter()
+        .filter(|item| !current.allow.includes(item));
+    let removed: AllowList = removed.cloned().collect();
+    if removed != AllowList::default() {
+        let all: AllowList = current
+            .allow
+            .iter()
+            .chain(removed.iter())
+            .cloned()
+            .collect();
+        let key = keys::ALLOW;
+        let what = format!("{removed} in {key}, but cannot restore a removed permission");
+        faults.push(warning(what, format!("{key}={all}")));
     }
     faults
 }

@@ -8,6 +8,7 @@ use weft_core::{
     allocator::AllocatorError,
     keys,
     model::{NetworkId, NetworkRecord, Prefix},
+    policy::{self, NetworkPolicy},
     services::reservations::is_reservation,
     tables::{SERVICES, is_reserved},
 };
@@ -58,12 +59,15 @@ impl Networks {
         Box::pin(self.create(request)).await
     }
 
-    /// Removes the unused networks of Compose that overlap a subnet.
+    /// Removes the unused networks of Compose that overlap a subnet. One with a changed policy stays, because the request may come
+    /// from a former file of its project.
     #[doc(hidden)]
     pub async fn free_subnet_of_compose(&self, subnet: Prefix) -> Result<(), ControllerError> {
         for network in self.context.network_list().await? {
             let mut prefixes = network.subnets.iter().map(|other| other.prefix.0);
-            if prefixes.any(|other| other.contains(&subnet.0) || subnet.0.contains(&other)) {
+            if prefixes.any(|other| other.contains(&subnet.0) || subnet.0.contains(&other))
+                && !has_changed_policy(&network)
+            {
                 self.remove_if_unused(&network).await?;
             }
         }
@@ -135,8 +139,18 @@ impl Networks {
 }
 
 fn is_of_compose(network: &NetworkRecord) -> bool {
-    let definition = network.options.get(DEFINITION_OPTION);
-    let definition =
-        definition.and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
-    definition.is_some_and(|definition| definition["labels"][PROJECT_LABEL].is_string())
+    definition(network)["labels"][PROJECT_LABEL].is_string()
+}
+
+/// A replaced network has no revision, but keeps the permissions of the former files.
+fn has_changed_policy(network: &NetworkRecord) -> bool {
+    NetworkPolicy::of(network).is_active()
+        && (policy::revision(network) > 0 || definition(network)["former_allow"].is_array())
+}
+
+/// Returns null if the network was not created through Docker.
+fn definition(network: &NetworkRecord) -> serde_json::Value {
+    let text = network.options.get(DEFINITION_OPTION);
+    text.and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default()
 }

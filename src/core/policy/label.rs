@@ -109,6 +109,19 @@ impl AllowList {
     pub fn iter(&self) -> impl Iterator<Item = &Permission> {
         self.0.iter()
     }
+
+    /// Returns whether it permits all that an item does.
+    pub fn includes(&self, item: &Permission) -> bool {
+        let covers = |port: Option<Port>| {
+            self.iter().any(|own| {
+                (own.source == item.source || own.source == PolicySource::Any) && own.covers(port)
+            })
+        };
+        match item.ports {
+            Some(range) => range.ports().map(Some).all(covers),
+            None => covers(None),
+        }
+    }
 }
 
 impl FromIterator<Permission> for AllowList {

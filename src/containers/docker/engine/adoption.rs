@@ -13,7 +13,6 @@ use weft_controller::{ControllerError, CreateNetwork, SubnetRequest};
 use weft_core::{
     allocator::AllocatorError,
     model::{Family, Name, NetworkRecord, Prefix, is_internal},
-    policy::{ALLOW, MODE_OPTION},
 };
 
 use super::{
@@ -213,8 +212,7 @@ impl EngineFollower {
             )));
         }
         let mut request = request_for(network, record.name.clone());
-        let policy = [MODE_OPTION, ALLOW].map(|name| updated.options.remove_entry(name));
-        request.options.extend(policy.into_iter().flatten());
+        definition.inherit_policy(&updated, &mut request.options);
         let created = self.create_in_cluster(request).await?;
         if let Some(difference) = self.difference(network, &created) {
             return Err(AdoptionError::Rejected(describe_difference(
@@ -398,6 +396,7 @@ pub(super) fn definition_of(network: &EngineNetwork) -> NetworkDefinition {
         options: given_options(&network.options),
         ipam_options: network.ipam.options.clone(),
         ranges: ranges.chain(auxiliary).collect(),
+        former_allow: Vec::new(),
     }
 }
 
