@@ -108,11 +108,6 @@ impl OwnLabels {
         self.ignored.unverified.is_empty()
     }
 
-    /// Notes whether the container is also on Podman's default bridge.
-    pub(super) fn set_shares_bridge(&mut self, shares_bridge: bool) {
-        self.ignored.shares_bridge = shares_bridge;
-    }
-
     /// Returns the labels for the daemon. `options` names the unapplied options of the runtime's network.
     pub(super) fn report(&self, options: &[String]) -> ContainerLabels {
         let ignored = IgnoredInput {

@@ -393,6 +393,9 @@ async fn follow_health(
         network: network.clone(),
         endpoint: endpoint.id,
         container: container.container_id.clone(),
+        name: container.container_name.clone(),
+        aliases: aliases(container),
+        has_policy: any_active(record),
         unapplied_options: unapplied_options(&added, described.is_internal()),
     };
     if podman_health::start(&followed).is_err() {
@@ -441,12 +444,18 @@ fn interface(container: &PodmanContainer) -> ContainerInterface {
     }
 }
 
+/// Returns the names that stay after a rename. They include the beginning of the container's id, which is its default host name.
+fn aliases(container: &PodmanContainer) -> Vec<DnsName> {
+    let hostname = container.container_hostname.iter();
+    let hostname = hostname.filter(|name| **name != container.container_name);
+    let names = container.network_options.aliases.iter().chain(hostname);
+    let names = names.filter_map(|name| DnsName::new(name).ok());
+    names.take(NAMES_MAX - 1).collect()
+}
+
 fn wanted(container: &PodmanContainer) -> Result<AttachmentSpec, PluginError> {
     let options = &container.network_options;
-    // They include the beginning of the container's id, which is its default host name.
-    let names = std::iter::once(&container.container_name).chain(&options.aliases);
-    let names = names.chain(&container.container_hostname);
-    let names = names.filter_map(|name| DnsName::new(name).ok());
+    let name = DnsName::new(&container.container_name);
     let mac = match options.static_mac.as_str() {
         "" => None,
         text => Some(text.parse::<Mac>().map_err(|source| PluginError::Mac {
@@ -455,7 +464,7 @@ fn wanted(container: &PodmanContainer) -> Result<AttachmentSpec, PluginError> {
         })?),
     };
     Ok(AttachmentSpec {
-        names: names.take(NAMES_MAX).collect(),
+        names: name.into_iter().chain(aliases(container)).collect(),
         addresses: options.static_ips.clone(),
         mac,
         // The container gets it from a network of the driver `bridge`.

@@ -1,7 +1,8 @@
-//! Reports the labels and the health of a Podman container, which its network plugins do not receive.
+//! Reports the labels, the health and new names of a Podman container, which its network plugins do not receive.
 //!
 //! Podman has no daemon to ask, and shows a container only after its plugins have ended. So the plugin starts this process, with
-//! Podman's environment. It ends after one inspection, unless the container has a health check or labels for a service.
+//! Podman's environment. It ends after one inspection, unless the container has a health check or labels of Weft, or starts in a
+//! network with a policy.
 
 use std::{
     io::{self, Write},
@@ -24,7 +25,7 @@ use weft_api::{
 };
 use weft_core::{
     keys::is_of_weft,
-    model::{ContainerLabels, EndpointId},
+    model::{ContainerLabels, DnsName, EndpointId, Name},
     services::labels::mark_stateful,
 };
 use weft_transport::clock::wall;
@@ -38,7 +39,7 @@ use super::{
 pub const ARGUMENT: &str = "--internal-podman-health";
 /// Number of attempts to report a state while the daemon is away, and their interval. Then the next result of the check is awaited.
 const RETRY: (usize, Duration) = (30, Duration::from_secs(1));
-/// Interval of inspections while Podman logs no events.
+/// Interval of inspections while Podman logs no events, or the endpoint lacks the new name.
 const INSPECT_EVERY: Duration = Duration::from_secs(2);
 
 /// A container and its endpoint.
@@ -48,6 +49,10 @@ pub(super) struct FollowedContainer {
     pub(super) network: String,
     pub(super) endpoint: EndpointId,
     pub(super) container: String,
+    /// Its name at the start.
+    pub(super) name: String,
+    pub(super) aliases: Vec<DnsName>,
+    pub(super) has_policy: bool,
     /// The names of the options of Podman's network that Weft does not apply.
     pub(super) unapplied_options: Vec<String>,
 }
@@ -78,8 +83,7 @@ impl FollowedContainer {
         let begun = wall().0;
         // Without an answer, the container counts as healthy.
         let inspected = self.inspect().await;
-        let mut own = own_labels(&inspected).await;
-        own.set_shares_bridge(inspected["NetworkSettings"]["Networks"]["podman"].is_object());
+        let own = own_labels(&inspected).await;
         let mut labels = own.report(&self.unapplied_options);
         let ports = [
             &inspected["Config"]["ExposedPorts"],
@@ -91,7 +95,7 @@ impl FollowedContainer {
             .flat_map(|ports| ports.keys());
         // Podman's configuration can turn off these events, or all.
         let mut lacks_health_events = has_check(&inspected);
-        let is_followed = has_check(&inspected) || labels.keys().any(|key| is_of_weft(key));
+        let reports_health = has_check(&inspected) || labels.keys().any(|key| is_of_weft(key));
         if Vec::deserialize(&inspected["Mounts"]).is_ok_and(|mounts| has_state(&mounts)) {
             mark_stateful(&mut labels);
         }
@@ -101,6 +105,18 @@ impl FollowedContainer {
             draining: None,
         };
         let sandbox = inspected["NetworkSettings"]["SandboxKey"].clone();
+        // The endpoint of a pod has the name of the pod.
+        let has_own_name = inspected["IsInfra"].as_bool() != Some(true);
+        let name_in = |shown: &Value| {
+            shown["Name"]
+                .as_str()
+                .filter(|_| has_own_name)
+                .map(str::to_owned)
+        };
+        let mut name = name_in(&inspected);
+        // `None` after an incomplete rename.
+        let mut applied_name = name.as_ref().map(|_| self.name.clone());
+        let is_followed = reports_health || (self.has_policy && name.is_some());
         drop(inspected);
         if !self.report(&update).await || !is_followed {
             return Ok(());
@@ -118,7 +134,7 @@ impl FollowedContainer {
                     has_events = line.is_some();
                     serde_json::from_str(&line.unwrap_or_default()).unwrap_or_default()
                 }
-                () = sleep(INSPECT_EVERY), if !has_events || lacks_health_events => Value::Null,
+                () = sleep(INSPECT_EVERY), if !has_events || lacks_health_events || name != applied_name => Value::Null,
             };
             update.healthy = Some(match event["Status"].as_str() {
                 Some("died" | "cleanup" | "remove") => return Ok(()),
@@ -130,19 +146,51 @@ impl FollowedContainer {
                         .any(|field| event[field] == "healthy")
                 }
                 Some("pause") => false,
+                Some("rename") => {
+                    name = name_in(&event).or(name);
+                    update.healthy == Some(true)
+                }
                 Some("unpause") | None => {
                     let now = self.inspect().await;
                     if !now.is_null() && now["NetworkSettings"]["SandboxKey"] != sandbox {
                         return Ok(());
                     }
+                    name = name_in(&now).or(name);
                     !now.is_null() && is_ready(&now)
                 }
                 Some(_) => continue,
             });
+            if !reports_health {
+                // It only checks that the endpoint exists, so labels from `weft endpoint label` stay.
+                update = UpdateEndpoint::default();
+            }
+            let new_name = name.as_ref().filter(|_| name != applied_name);
+            let is_renamed = match new_name {
+                Some(new_name) => self.rename(new_name).await,
+                None => false,
+            };
             if !self.report(&update).await {
                 return Ok(());
             }
+            if let Some(new_name) = new_name {
+                // A service that is named after the container has kept the former name as an alias until that report.
+                let is_complete = is_renamed && self.rename(new_name).await;
+                applied_name = is_complete.then(|| new_name.clone());
+            }
         }
+    }
+
+    /// Returns `false` if the request must be repeated: it has failed, or another endpoint still has the name.
+    async fn rename(&self, name: &str) -> bool {
+        let own = DnsName::new(name).ok();
+        let fits_record = own.is_some() && Name::new(name).is_ok();
+        let names = Vec::from_iter(own.into_iter().chain(self.aliases.iter().cloned()));
+        let client = Client::new(&self.socket);
+        let endpoint = self.endpoint.to_string();
+        let renamed = client
+            .endpoint_rename(&self.network, &endpoint, &names)
+            .await;
+        renamed.is_ok_and(|renamed| !fits_record || renamed.name.as_str() == name)
     }
 
     /// Returns null if Podman does not show the container.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hyper::Method;
+use weft_core::model::DnsName;
 
 use super::{
     Client, ClientError, NO_BODY,
@@ -66,6 +67,19 @@ impl Client {
             Some(requested),
         )
         .await
+    }
+
+    /// Replaces the name and the aliases of an endpoint of this node.
+    #[doc(hidden)]
+    pub async fn endpoint_rename(
+        &self,
+        network: &str,
+        endpoint: &str,
+        names: &[DnsName],
+    ) -> Result<Endpoint, ClientError> {
+        let uri = endpoint_uri(network, endpoint, "/names");
+        let body = serde_json::json!({ "names": names });
+        self.send(Method::PUT, &uri, Some(&body)).await
     }
 
     /// Stops new connections to an endpoint of this node, and waits up to `wait` until it has no open ones.

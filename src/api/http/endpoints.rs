@@ -1,9 +1,12 @@
 //! Routes of endpoints and their handlers.
 
 use axum::{Json, extract::State, response::NoContent};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use weft_controller::{
     ControllerError, DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint,
 };
+use weft_core::model::DnsName;
 use weft_driver::SandboxPlace;
 
 use super::{
@@ -22,6 +25,14 @@ const ALIASES_MAX: usize = 250;
 /// Maximum length of an interface name (`IFNAMSIZ` in Linux, without the final zero).
 const INTERFACE_MAX: usize = 15;
 
+/// `PUT /v1/networks/{network}/endpoints/{endpoint}/names`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RenameEndpoint {
+    /// All names. The first that no other endpoint of this node has becomes its name, and the others its aliases.
+    names: Vec<DnsName>,
+}
+
 pub(super) fn routes() -> Routes {
     let all = "/networks/{network}/endpoints";
     let one = format!("{all}/{{endpoint}}");
@@ -31,6 +42,7 @@ pub(super) fn routes() -> Routes {
         .post(all, endpoint_create, "Create endpoint")
         .get(&one, endpoint_inspect, "Inspect endpoint")
         .patch(&one, endpoint_update, "Update endpoint")
+        .put(&format!("{one}/names"), endpoint_rename, "Rename endpoint")
         .post(&format!("{one}/drain"), endpoint_drain, "Drain endpoint")
         .delete(&one, endpoint_remove, "Remove endpoint")
         .post(&format!("{one}/join"), endpoint_join, "Join endpoint")
@@ -172,6 +184,20 @@ async fn endpoint_update(
         .endpoints
         .update(&network, &endpoint, requested);
     api.show_endpoint(updated.await?).await
+}
+
+async fn endpoint_rename(
+    State(api): State<Api>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
+    Body(requested): Body<RenameEndpoint>,
+) -> JsonResult<Endpoint> {
+    if !(1..=ALIASES_MAX).contains(&requested.names.len()) {
+        let message = format!("an endpoint has 1 to {ALIASES_MAX} names");
+        return Err(Failure::new(Code::Invalid, message));
+    }
+    let endpoints = &api.controller.endpoints;
+    let renamed = endpoints.set_names(&network, &endpoint, requested.names);
+    api.show_endpoint(renamed.await?).await
 }
 
 async fn endpoint_drain(
