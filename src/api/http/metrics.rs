@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use weft_core::model::{Name, driver_name};
+use weft_core::{
+    model::{Name, driver_name},
+    policy::DenialCounts,
+};
 
 use super::{
     counters::{self, CounterSample},
@@ -29,6 +32,8 @@ pub(super) fn render(
     status: &Status,
     pools: &[Pool],
     plugins: &BTreeMap<Name, Option<String>>,
+    denials: &BTreeMap<Name, DenialCounts>,
+    ready_backends: &BTreeMap<(Name, Name), usize>,
 ) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     with_local_recorder(&recorder, || {
@@ -38,6 +43,18 @@ pub(super) fn render(
         for (plugin, fault) in plugins {
             let plugin = driver_name::text(plugin).into_owned();
             gauge!("weft_plugin_up", "plugin" => plugin).set(f64::from(u8::from(fault.is_none())));
+        }
+        for (network, counts) in denials {
+            let labels = [("network", network.to_string())];
+            counter!("weft_policy_denied_flows_total", &labels).absolute(counts.flows);
+            counter!("weft_policy_denied_packets_total", &labels).absolute(counts.packets);
+        }
+        for ((network, service), count) in ready_backends {
+            let labels = [
+                ("network", network.to_string()),
+                ("service", service.to_string()),
+            ];
+            gauge!("weft_service_ready_backends", &labels).set(*count as f64);
         }
         status.encryption.iter().for_each(encryption::record);
     });
@@ -164,8 +181,17 @@ mod tests {
                 ("netdb_faulty_messages_total.0000000000000007".to_owned(), 9),
             ]),
         };
+        let [app, web] = ["app", "web"].map(|name| Name::new(name).unwrap());
+        let denials = BTreeMap::from([(app.clone(), DenialCounts::default())]);
+        let backends = BTreeMap::from([((app, web), 0)]);
 
-        let text = render(&status, &[low_pool()], &BTreeMap::new());
+        let text = render(
+            &status,
+            &[low_pool()],
+            &BTreeMap::new(),
+            &denials,
+            &backends,
+        );
 
         for line in [
             "weft_ready 1",
@@ -175,6 +201,9 @@ mod tests {
             "weft_members{state=\"alive\"} 3",
             "weft_networks_sync{state=\"degraded\"} 1",
             "weft_entries 7",
+            "weft_policy_denied_flows_total{network=\"app\"} 0",
+            "weft_policy_denied_packets_total{network=\"app\"} 0",
+            "weft_service_ready_backends{network=\"app\",service=\"web\"} 0",
             "weft_ipam_addresses{network=\"app\",subnet=\"10.0.0.0/24\",state=\"leased\"} 14",
             "weft_ipam_low{network=\"app\",subnet=\"10.0.0.0/24\"} 1",
             "# TYPE weft_datagrams_rejected_total counter",

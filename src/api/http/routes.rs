@@ -387,10 +387,14 @@ async fn addresses(State(api): State<Api>) -> JsonResult<Vec<Pool>> {
 
 pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failure> {
     let pools = api.controller.networks.ipam().await?;
+    let denials = api.controller.policies.denial_counts().await?;
+    let ready_backends = api.controller.services.count_ready_backends().await?;
     let text = metrics::render(
         &api.show_status().await?,
         &pools,
         &api.controller.drivers.plugin_faults(),
+        &denials,
+        &ready_backends,
     );
     let delays = api.controller.context.propagation_delays().await?;
     Ok(Exposition(

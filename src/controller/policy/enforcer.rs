@@ -1,18 +1,18 @@
 //! Runs the [rules](super::rules) of one network, and gives them their other inputs.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use weft_core::{
-    model::{EndpointId, NetworkId, NetworkRecord},
-    policy::NetworkDenials,
+    model::{EndpointId, Name, NetworkId, NetworkRecord},
+    policy::{DenialCounts, NetworkDenials},
     tables::CAPABILITIES,
 };
 use weft_transport::{Handle, Stopped};
 
-use super::rules::PolicyRules;
+use super::{Policies, rules::PolicyRules};
 use crate::{
-    ServiceError,
+    ControllerError, ServiceError,
     feature::{
         entries::watch_entries,
         reconciler::{FeatureRules, Reconciler},
@@ -25,6 +25,20 @@ const READ_EVERY: Duration = Duration::from_secs(2);
 const APPLIED_WITHIN: Duration = Duration::from_secs(8);
 
 pub(super) type Enforcer = Reconciler<PolicyRules>;
+
+impl Policies {
+    /// Returns the counters of this node for each network with a policy.
+    pub async fn denial_counts(&self) -> Result<BTreeMap<Name, DenialCounts>, ControllerError> {
+        let mut counts = BTreeMap::new();
+        for network in self.context.network_list().await? {
+            if let Some(enforcer) = self.enforcer(network.id) {
+                let state = enforcer.lock().await;
+                counts.insert(network.name, state.rules.denial_counts());
+            }
+        }
+        Ok(counts)
+    }
+}
 
 impl Enforcer {
     /// Follows the entries and the members until the node stops. `handle` includes stale entries.

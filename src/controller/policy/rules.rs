@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
 use tokio::sync::Notify;
 use weft_core::{
     model::{CapabilitiesRecord, EndpointId, NetworkId, NetworkRecord, NodeId},
-    policy::{DenialLog, ELEMENTS_MAX, NetworkDenials, NetworkPolicy, PolicyElements},
+    policy::{
+        DenialCounts, DenialLog, ELEMENTS_MAX, NetworkDenials, NetworkPolicy, PolicyElements,
+    },
 };
 use weft_dataplane::{Dataplane, KernelPolicy, PolicyLayout, defects};
 use weft_store::Store;
@@ -199,6 +201,10 @@ impl PolicyRules {
                 self.record.name
             )
         })
+    }
+
+    pub(super) fn denial_counts(&self) -> DenialCounts {
+        self.denials.counts()
     }
 
     pub(super) fn denials(&self) -> NetworkDenials {

@@ -239,6 +239,31 @@ impl Services {
         Ok(services)
     }
 
+    /// Counts the ready backends by network and service. A network is missing until this node knows its endpoints.
+    #[doc(hidden)]
+    pub async fn count_ready_backends(
+        &self,
+    ) -> Result<BTreeMap<(Name, Name), usize>, ControllerError> {
+        let mut counts = BTreeMap::new();
+        for network in self.context.network_list().await? {
+            let Some(of_network) = self.balancers.get(network.id) else {
+                continue;
+            };
+            let state = of_network.lock().await;
+            if !state.is_active() {
+                continue;
+            }
+            let balancer = &state.rules.balancer;
+            for name in balancer.services().keys() {
+                let ready = balancer.backends(name).filter(|backend| {
+                    !backend.readiness.is_unhealthy && !backend.readiness.is_draining
+                });
+                counts.insert((network.name.clone(), name.clone()), ready.count());
+            }
+        }
+        Ok(counts)
+    }
+
     /// Returns one service.
     pub async fn inspect(&self, network: &str, name: &str) -> Result<Service, ControllerError> {
         let network = self.context.network(network).await?;

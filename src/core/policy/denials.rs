@@ -97,6 +97,16 @@ pub struct NetworkDenials {
 /// What distinguishes the rows: the server, the clients, the sender of stray packets, the protocol and the port.
 type DenialKey = (String, ClientGroup, Option<Name>, u8, Option<Port>);
 
+/// What a log has recorded since it was created or restored. An eviction does not change it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct DenialCounts {
+    /// Number of flows that were new to the log.
+    pub flows: u64,
+    /// Number of packets.
+    pub packets: u64,
+}
+
 /// The denied flows of one network on one node.
 #[derive(Debug)]
 pub struct DenialLog {
@@ -104,6 +114,7 @@ pub struct DenialLog {
     /// The flows with an end that is not known yet: their packets, and when they were first read.
     unnamed: BTreeMap<DeniedFlow, (u64, UnixMillis)>,
     named: BTreeMap<DenialKey, Denial>,
+    counts: DenialCounts,
     overflows: u64,
     /// When it was stored last; `None` if it has a new flow.
     stored: Option<UnixMillis>,
@@ -117,6 +128,7 @@ impl DenialLog {
             unnamed: BTreeMap::new(),
             named: BTreeMap::new(),
             overflows: 0,
+            counts: DenialCounts::default(),
             stored: None,
         }
     }
@@ -186,7 +198,10 @@ impl DenialLog {
                 };
                 let before = self.named.len();
                 merge(&mut self.named, denial);
-                self.stored.take_if(|_| self.named.len() > before);
+                let is_new = self.named.len() > before;
+                self.stored.take_if(|_| is_new);
+                self.counts.flows += u64::from(is_new);
+                self.counts.packets = self.counts.packets.saturating_add(packets);
             }
         }
         self.evict(now);
@@ -200,6 +215,11 @@ impl DenialLog {
             denials: self.named.values().cloned().collect(),
             ..NetworkDenials::empty(network)
         }
+    }
+
+    /// Returns the counters.
+    pub fn counts(&self) -> DenialCounts {
+        self.counts
     }
 
     fn evict(&mut self, now: UnixMillis) {

@@ -23,7 +23,7 @@ mod verdict;
 mod tests;
 
 pub use self::{
-    denials::{DENIED_FLOWS_MAX, Denial, DenialLog, DeniedFlow, NetworkDenials},
+    denials::{DENIED_FLOWS_MAX, Denial, DenialCounts, DenialLog, DeniedFlow, NetworkDenials},
     elements::{ELEMENTS_MAX, PolicyChange, PolicyClass, PolicyElement, PolicyElements},
     endpoints::{PENDING_LABEL, PolicyEndpoint, PolicyEndpoints, record_of_labels},
     label::{ALLOW, AllowError, AllowList, Permission, PolicySource, PortRange},

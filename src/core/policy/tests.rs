@@ -282,6 +282,23 @@ fn log_of_release_0_4_0_gets_an_exclusive_source() {
     assert_eq!(lab.proposals(&log), ["shop-web-1:80"]);
 }
 
+#[test]
+fn counters_outlast_the_evicted_flows() {
+    let mut lab = PolicyLab::with_database();
+    lab.start(2, &["web"], "");
+    let mut log = lab.record(&[(2, 80), (2, 81)]);
+
+    log.name_flows(
+        &lab.snapshot.policy,
+        &lab.elements,
+        &BTreeSet::new(),
+        UnixMillis(u64::MAX),
+    );
+
+    assert_eq!(lab.merge(&log).denials, []);
+    assert_eq!((log.counts().flows, log.counts().packets), (2, 4));
+}
+
 /// The elements of one node, and the sets of its kernel.
 struct PolicyLab {
     elements: PolicyElements,
