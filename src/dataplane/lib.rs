@@ -32,8 +32,9 @@ pub use linux::{
 };
 #[doc(hidden)]
 pub use linux::{
-    DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, KernelPolicy, OpenConnection,
-    PacketTrace, PathPorts, PathRules, PolicyLayout, QueryFlow, ReplyRoutes, TransferServer,
+    DivertedReplies, DnsProxy, GatewayLimits, GatewayUplink, HostPort, InheritedProxy, Ipv6Uplink,
+    KernelPolicy, OpenConnection, PacketTrace, PathPorts, PathRules, PolicyLayout, PortChanges,
+    QueryFlow, ReplyRoutes, SandboxInterface, SandboxInterfaces, TransferServer, UplinkFilter,
     connect_from, ends_in_weft, masquerade_tunnels, send_syn, transfer,
 };
 pub use memory::Memory;

@@ -122,6 +122,12 @@ impl EndpointIndex {
         self.endpoints.get(&id)
     }
 
+    /// Returns the endpoints of all networks.
+    #[doc(hidden)]
+    pub fn all(&self) -> impl Iterator<Item = &StoredEndpoint> {
+        self.endpoints.values()
+    }
+
     /// Returns the endpoints of a network.
     pub fn of_network(&self, network: NetworkId) -> impl Iterator<Item = &StoredEndpoint> {
         let all = (network, EndpointId(0))..=(network, EndpointId(u128::MAX));

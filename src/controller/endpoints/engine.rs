@@ -501,6 +501,37 @@ impl EngineEndpoints {
             .await
     }
 
+    /// Returns the path of an endpoint's sandbox, and all endpoints in it.
+    #[doc(hidden)]
+    pub async fn sandbox_of(
+        &self,
+        endpoint: EndpointId,
+    ) -> Result<Option<(String, Vec<EndpointId>)>, ControllerError> {
+        let mut all = self.store.access(|store| store.sandboxes()).await?;
+        let Some(own) = all.get(&endpoint).cloned() else {
+            return Ok(None);
+        };
+        all.retain(|_, sandbox| *sandbox == own);
+        Ok(Some((own.path, all.into_keys().collect())))
+    }
+
+    /// Returns the record of an endpoint, if it has joined.
+    #[doc(hidden)]
+    pub async fn joined(
+        &self,
+        endpoint: EndpointId,
+    ) -> Result<Option<EndpointRecord>, ControllerError> {
+        let found = self.store.query_endpoints(move |own| {
+            Some(
+                own.get(endpoint)
+                    .filter(|stored| stored.joined)?
+                    .record
+                    .clone(),
+            )
+        });
+        found.await
+    }
+
     /// Withdraws an endpoint from the database after its container was killed. The driver keeps it connected until it leaves.
     pub async fn hide(
         &self,

@@ -18,7 +18,6 @@ use weft_core::{
         ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
         printable,
     },
-    policy::NetworkPolicy,
     services::labels,
 };
 use weft_driver::bridge_options;
@@ -54,7 +53,7 @@ pub struct IgnoredInput {
     pub is_oversized: bool,
     /// The options of the runtime's network that Weft does not apply, as `NAME` or `NAME=VALUE`.
     pub options: Vec<String>,
-    /// Whether it is also on Podman's default bridge, which a policy does not cover.
+    /// Has no effect: the daemon reads the bridges of a container from the kernel.
     pub shares_bridge: bool,
 }
 
@@ -75,7 +74,7 @@ impl IgnoredInput {
             &self.unverified,
             &self.options,
         ];
-        self.is_oversized || self.shares_bridge || lists.iter().any(|list| !list.is_empty())
+        self.is_oversized || lists.iter().any(|list| !list.is_empty())
     }
 
     fn warnings(&self, network: &NetworkRecord, endpoint: &EndpointRecord) -> Vec<NodeFault> {
@@ -108,14 +107,6 @@ impl IgnoredInput {
                 "labels of container {container} are too large, so at most those of Weft have an effect"
             );
             warnings.push(warning(message).with_remedy(": ", "remove some"));
-        }
-        if self.shares_bridge && NetworkPolicy::of(network).is_active() {
-            let message = format!(
-                "container {container} is also in the network podman, where other containers reach it despite the policy of network {}",
-                network.name
-            );
-            let remedy = "leave that network out, or use one of its own from `podman network create --opt isolate=true`";
-            warnings.push(warning(message).with_remedy(": ", remedy));
         }
         // The others have a warning for the whole cluster.
         let options = self.options.iter();

@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use weft_core::{
     model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
     overlay::ComparedItem,
-    policy::{self, NetworkPolicy, REVISION_OPTION},
+    policy::{self, NetworkPolicy, PolicyMode, REVISION_OPTION},
     tables::POLICY,
 };
 use weft_driver::Options;
@@ -64,8 +64,11 @@ impl NetworkFeature for Policies {
             } else if let Some(dataplane) = self.context.dataplane() {
                 self.start(&record, dataplane).await?;
             }
-            let stored = move |store: &Store| store.set_policy(record.id, Some(&record));
-            self.store.access(stored).await
+            let network = record.id;
+            let mode = NetworkPolicy::of(&record).mode;
+            let stored = move |store: &Store| store.set_policy(network, Some(&record));
+            self.store.access(stored).await?;
+            self.guard_uplinks(network, mode).await
         })
     }
 
@@ -81,6 +84,9 @@ impl NetworkFeature for Policies {
             if stored.is_some_and(|stored| NetworkPolicy::of(&stored) != requested) {
                 let text = "has a newer policy than the restored cluster: repeat the change there";
                 return Err(ServiceError::Membership(text.to_owned()).into());
+            }
+            if let Some(failure) = self.uplinks.failure(network).await {
+                return Err(failure.into());
             }
             match self.enforcer(network) {
                 Some(enforcer) => Ok(enforcer.until_applied(None).await?),
@@ -112,6 +118,7 @@ impl NetworkFeature for Policies {
 
     fn admit<'a>(&'a self, endpoint: &'a EndpointRecord) -> FeatureResult<'a> {
         Box::pin(async move {
+            self.uplinks.admit(endpoint).await?;
             match self.enforcer(endpoint.network) {
                 Some(enforcer) => Ok(enforcer.until_applied(Some(endpoint.id)).await?),
                 None => Ok(()),
@@ -146,6 +153,7 @@ impl NetworkFeature for Policies {
                 let what = "remove the policy of a network".to_owned();
                 ServiceError::kernel(what, &error, "nftables")
             })?;
+            self.guard_uplinks(network, PolicyMode::Open).await?;
             let removed = move |store: &Store| store.set_policy(network, None);
             self.store.access(removed).await
         })

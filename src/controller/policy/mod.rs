@@ -3,19 +3,21 @@
 //! **Invariant:** a node stores each policy that it applies, and never replaces it by one with a lower revision. So neither an old
 //! record after a restart nor a restored backup opens a network.
 
+mod bypasses;
 mod connections;
 mod enforcer;
 mod faults;
 mod feature;
 mod options;
 mod rules;
+mod uplinks;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::{sync::watch, task::JoinSet};
 use weft_core::{
     model::{NetworkId, NetworkRecord},
-    policy::{self, NetworkDenials, NetworkPolicy, PolicyListing, PolicySnapshot},
+    policy::{self, NetworkDenials, NetworkPolicy, PolicyListing, PolicyMode, PolicySnapshot},
     tables::{CAPABILITIES, SERVICES},
     watch::EntryScope,
 };
@@ -24,8 +26,10 @@ use weft_store::Store;
 use weft_transport::Handle;
 
 use self::{
+    bypasses::PolicyBypasses,
     enforcer::Enforcer,
     rules::{COMPARE_EVERY, PolicyRules},
+    uplinks::UplinkGuard,
 };
 use crate::{
     Context, ControllerError, Dependencies, MemberDirectory, context::local_store::LocalStore,
@@ -40,11 +44,15 @@ pub struct Policies {
     members: MemberDirectory,
     running: watch::Sender<BTreeMap<NetworkId, RunningPolicy>>,
     pending: faults::PendingTimes,
+    uplinks: Arc<UplinkGuard>,
+    bypasses: Arc<PolicyBypasses>,
 }
 
 struct RunningPolicy {
     enforcer: Arc<Enforcer>,
     task: JoinSet<()>,
+    /// All policies share it, so it ends with the last one.
+    uplink_task: Arc<JoinSet<()>>,
 }
 
 impl Policies {
@@ -53,13 +61,20 @@ impl Policies {
         context: &Context,
         members: &MemberDirectory,
     ) -> Arc<Self> {
+        let store = LocalStore::new(&parts.store);
+        let uplinks = UplinkGuard::new(store.clone());
+        let bypasses = context
+            .faults()
+            .register(PolicyBypasses::new(store.clone(), uplinks.clone()));
         context.faults().register(Self {
             context: context.clone(),
             handle: parts.handle.in_scope(EntryScope::WithStale),
-            store: LocalStore::new(&parts.store),
+            store,
             members: members.clone(),
             running: watch::Sender::default(),
             pending: faults::PendingTimes::default(),
+            uplinks,
+            bypasses,
         })
     }
 
@@ -82,6 +97,11 @@ impl Policies {
             }
         }
         Ok(listings)
+    }
+
+    /// Sets the Docker network of each bridge of the host, for the warnings.
+    pub fn set_bridge_names(&self, names: BTreeMap<String, String>) {
+        self.bypasses.set_bridge_names(names);
     }
 
     /// Returns a network with the stored policy, if that is newer than its own.
@@ -152,8 +172,35 @@ impl Policies {
         }
         let enforced = enforcer.clone().enforce(self.handle.clone(), record.id);
         let task = self.context.monitor().spawn(enforced);
-        let started = [(record.id, RunningPolicy { enforcer, task })];
-        self.running.send_modify(|all| all.extend(started));
+        self.running.send_modify(|all| {
+            let uplink_task = match all.values().next() {
+                Some(other) => other.uplink_task.clone(),
+                None => Arc::new(self.context.monitor().spawn(self.uplinks.clone().run())),
+            };
+            all.insert(
+                record.id,
+                RunningPolicy {
+                    enforcer,
+                    task,
+                    uplink_task,
+                },
+            );
+        });
+        Ok(())
+    }
+
+    async fn guard_uplinks(
+        &self,
+        network: NetworkId,
+        mode: PolicyMode,
+    ) -> Result<(), ControllerError> {
+        if self
+            .context
+            .dataplane()
+            .is_some_and(|dataplane| dataplane.has_links())
+        {
+            Box::pin(self.uplinks.set_mode(network, mode)).await?;
+        }
         Ok(())
     }
 

@@ -7,7 +7,7 @@
 //!
 //! The namespaces are mounted in `/run/weft/netns` by default, from the first endpoint of a network on the host to the last.
 //! The host's own namespace has the nftables tables `weft` (source filters), `weft-guard` (tunnel guard), `weft-host` (joined
-//! networks) and `weft-paths` (NAT), and the WireGuard interface `weft-wg`.
+//! networks), `weft-uplinks` (policy) and `weft-paths` (NAT), and the WireGuard interface `weft-wg`.
 
 mod dns;
 mod host;
@@ -85,8 +85,11 @@ pub use probes::inspect::{Inspector, OpenConnection};
 pub use probes::ping::Pinger;
 pub use probes::syn_probe::send_syn;
 pub use probes::transfer_probe::{TransferServer, connect_from, ends_in_weft, transfer};
+pub use sandbox::gateway::{GatewayLimits, GatewayUplink};
+pub use sandbox::interfaces::{HostPort, PortChanges, SandboxInterface, SandboxInterfaces};
 pub use sandbox::sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use sandbox::uplink::{Ipv6Uplink, masquerade_tunnels};
+pub use sandbox::uplink_filter::UplinkFilter;
 pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
 pub use wireguard::{
     WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
@@ -640,6 +643,10 @@ impl Dataplane for Kernel {
         Box::pin(async {
             wireguard::paths::clear(&self.directory).await?;
             self.keep_only_now(&BTreeSet::new()).await?;
+            UplinkFilter::default()
+                .remove()
+                .await
+                .map_err(refused("remove the rules for the uplinks of containers"))?;
             self.guard.remove().await
         })
     }

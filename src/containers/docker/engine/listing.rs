@@ -50,6 +50,16 @@ pub(super) struct EngineNetwork {
 }
 
 impl EngineNetwork {
+    /// Returns the interface of a bridge network in the host.
+    pub(super) fn bridge_interface(&self) -> Option<String> {
+        let id = short_id(&self.id).filter(|_| self.driver == "bridge")?;
+        let chosen = self
+            .options
+            .get("com.docker.network.bridge.name")
+            .filter(|name| !name.is_empty());
+        Some(chosen.cloned().unwrap_or_else(|| format!("br-{id}")))
+    }
+
     /// Returns whether it belongs to a Weft network. `driver` is the name of Weft's plugin.
     pub(super) fn is_of(&self, driver: &str) -> bool {
         self.driver == driver && !self.options.contains_key(RESERVED_OPTION)
@@ -254,6 +264,9 @@ struct ContainerHostConfig {
     privileged: bool,
     #[serde(deserialize_with = "null_as_default")]
     cap_add: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
+    port_bindings: BTreeMap<String, serde_json::Value>,
+    publish_all_ports: bool,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -370,6 +383,10 @@ impl EngineContainer {
 
     pub(super) fn is_running(&self) -> bool {
         self.state.running
+    }
+
+    pub(super) fn has_published_ports(&self) -> bool {
+        self.host_config.publish_all_ports || !self.host_config.port_bindings.is_empty()
     }
 
     /// Returns why its last start has failed. The engine forgets that at the next start, so a user has not stopped it since.

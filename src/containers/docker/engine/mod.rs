@@ -60,7 +60,7 @@ use self::{
 };
 pub(super) use self::{
     bridge_pools::overlap, container_files::ContainerFiles, requests::FollowerRequest,
-    starting::StartingContainer,
+    starting::StartingContainer, uplinks::prepare_gateway,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use weft_controller::{Controller, ControllerError, EngineView};

@@ -122,6 +122,10 @@ impl EngineFollower {
             .extend(wanted.iter().map(|state| state.network.id));
         self.reconnected.retain(|id| ids.contains(id));
         self.networks.replace(&listed, &ours);
+        let bridges = listed
+            .iter()
+            .filter_map(|network| Some((network.bridge_interface()?, network.name.clone())));
+        self.controller.policies.set_bridge_names(bridges.collect());
         let existing: BTreeSet<NetworkId> = wanted.iter().map(|state| state.network.id).collect();
         let forgotten = engine.change_notes(|notes| {
             notes.other_pools.retain(|_, id| ids.contains(id));

@@ -184,18 +184,13 @@ struct OperInfo {
 pub(super) fn router() -> Router<HandlerState> {
     let empty = async || PluginResponse(Empty {});
     let swarm = async || PluginCallError::Swarm;
-    let show = async || {
-        PluginResponse(OperInfo {
-            value: BTreeMap::new(),
-        })
-    };
     Router::new()
         .route("/NetworkDriver.GwAllocCheck", post(check_gateways))
         .route("/NetworkDriver.CreateNetwork", post(create_network))
         .route("/NetworkDriver.DeleteNetwork", post(delete_network))
         .route("/NetworkDriver.CreateEndpoint", post(create_endpoint))
         .route("/NetworkDriver.DeleteEndpoint", post(delete_endpoint))
-        .route("/NetworkDriver.EndpointOperInfo", post(show))
+        .route("/NetworkDriver.EndpointOperInfo", post(show_endpoint))
         .route("/NetworkDriver.Join", post(join))
         .route("/NetworkDriver.Leave", post(leave))
         .route("/NetworkDriver.ProgramExternalConnectivity", post(empty))
@@ -417,6 +412,16 @@ async fn join(
     }
     state.changes.notify(docker_network, (network, endpoint));
     Ok(PluginResponse(answer))
+}
+
+/// From version 28, the engine calls this after it has connected its gateway bridge, and before it starts the first process.
+async fn show_endpoint(State(state): State<HandlerState>, body: Bytes) -> PluginResponse<OperInfo> {
+    if let Ok((_, endpoint)) = read_endpoint(&body) {
+        engine::prepare_gateway(&state.controller, endpoint).await;
+    }
+    PluginResponse(OperInfo {
+        value: BTreeMap::new(),
+    })
 }
 
 fn read_sandbox(body: &Bytes) -> Result<Option<PathBuf>, PluginCallError> {

@@ -66,6 +66,10 @@ pub(crate) struct KernelLink {
     pub(crate) tunnel: Option<(u32, u16)>,
     /// Whether the bridge forwards no packets from this port to other isolated ports.
     pub(crate) is_isolated: bool,
+    /// Whether the bridge forwards packets back to the port on which they have arrived.
+    pub(crate) has_hairpin_mode: bool,
+    /// `None` for a physical interface and for the loopback interface.
+    pub(crate) kind: Option<InfoKind>,
 }
 
 /// The host's namespace and the network's namespace, for creating links.
@@ -174,6 +178,8 @@ pub(crate) fn read(message: LinkMessage) -> KernelLink {
         is_loopback: message.header.flags.contains(LinkFlags::Loopback),
         bridge: 0,
         is_isolated: false,
+        has_hairpin_mode: false,
+        kind: None,
         pair: None,
         pair_namespace: None,
         tunnel: None,
@@ -190,7 +196,9 @@ pub(crate) fn read(message: LinkMessage) -> KernelLink {
         } else if let LinkAttribute::Controller(index) = attribute {
             found.bridge = index;
         } else if let LinkAttribute::LinkInfo(parts) = attribute {
-            found.is_isolated = parts.iter().any(is_isolated);
+            found.is_isolated = has_port_setting(&parts, &InfoBridgePort::Isolated(true));
+            found.has_hairpin_mode = has_port_setting(&parts, &InfoBridgePort::HairpinMode(true));
+            found.kind = parts.iter().find_map(kind);
             found.tunnel = parts.iter().find_map(tunnel);
         } else if let LinkAttribute::Link(index) = attribute {
             found.pair = Some(index);
@@ -201,9 +209,15 @@ pub(crate) fn read(message: LinkMessage) -> KernelLink {
     found
 }
 
-fn is_isolated(part: &LinkInfo) -> bool {
-    let isolated = InfoBridgePort::Isolated(true);
-    matches!(part, LinkInfo::PortData(InfoPortData::BridgePort(settings)) if settings.contains(&isolated))
+fn has_port_setting(parts: &[LinkInfo], setting: &InfoBridgePort) -> bool {
+    parts.iter().any(|part| matches!(part, LinkInfo::PortData(InfoPortData::BridgePort(all)) if all.contains(setting)))
+}
+
+fn kind(part: &LinkInfo) -> Option<InfoKind> {
+    let LinkInfo::Kind(kind) = part else {
+        return None;
+    };
+    Some(kind.clone())
 }
 
 fn tunnel(part: &LinkInfo) -> Option<(u32, u16)> {
@@ -221,7 +235,7 @@ fn tunnel(part: &LinkInfo) -> Option<(u32, u16)> {
     vni.zip(port)
 }
 
-/// Isolates a tunnel port, so that the bridge forwards no packets between tunnels. Received packets are only for local endpoints.
+/// Isolates a port: a bridge forwards no packets between its isolated ports.
 pub(crate) async fn isolate(netlink: &Netlink, port: u32) -> io::Result<()> {
     let settings = vec![InfoBridgePort::Isolated(true)];
     let message = LinkUnspec::new_with_index(port)

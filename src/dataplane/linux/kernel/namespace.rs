@@ -16,9 +16,13 @@ use nix::{
     sched::{CloneFlags, setns, unshare},
     sys::statfs::{NSFS_MAGIC, fstatfs},
 };
+use rtnetlink::packet_route::{
+    RouteNetlinkMessage,
+    nsid::{NsidAttribute, NsidMessage},
+};
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::sysctls;
+use super::{netlink::Netlink, sysctls};
 use crate::core::model::NetworkId;
 
 /// The namespace of the calling thread.
@@ -184,6 +188,27 @@ pub(crate) fn open_or_adopt(path: &Path) -> io::Result<Option<File>> {
 /// Returns the inode number of a namespace. It is unique among the existing ones.
 pub(crate) fn number(namespace: &File) -> io::Result<u64> {
     Ok(namespace.metadata()?.ino())
+}
+
+/// Returns the id that the namespace of `netlink` has for another one. It is negative until a link connects both.
+pub(crate) async fn id_of(netlink: &Netlink, namespace: &File) -> Option<i32> {
+    let mut request = NsidMessage::default();
+    request
+        .attributes
+        .push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
+    let RouteNetlinkMessage::NewNsId(reply) = netlink
+        .get(RouteNetlinkMessage::GetNsId(request))
+        .await
+        .ok()?
+    else {
+        return None;
+    };
+    reply.attributes.into_iter().find_map(|attribute| {
+        let NsidAttribute::Id(id) = attribute else {
+            return None;
+        };
+        Some(id)
+    })
 }
 
 /// Returns the network namespaces of this host that have a name or a process, without duplicates and without the own

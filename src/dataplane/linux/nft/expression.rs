@@ -81,6 +81,9 @@ const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const NFTA_REJECT_TYPE: u16 = 1;
 const NFTA_REJECT_ICMP_CODE: u16 = 2;
+const NFTA_SOCKET_KEY: u16 = 1;
+const NFTA_SOCKET_DREG: u16 = 2;
+const NFT_SOCKET_TRANSPARENT: u32 = 0;
 const NFTA_TARGET_NAME: u16 = 1;
 const NFTA_TARGET_REV: u16 = 2;
 const NFTA_TARGET_INFO: u16 = 3;
@@ -128,6 +131,8 @@ pub(super) enum Source {
     AddressType(u32),
     /// The index of the input interface if the route to the address that one of `NFTA_FIB_F_*` selects uses it, otherwise zero.
     RouteInterface(u32),
+    /// Whether the socket that would receive the packet is transparent. The rule ends if there is no such socket.
+    SocketTransparency,
     /// A random number in a range.
     Random(Range<u32>),
     /// A number in a range that depends only on this many bytes in the register.
@@ -424,6 +429,10 @@ impl Source {
                     .number(NFTA_HASH_SEED, 0)
                     .number(NFTA_HASH_OFFSET, range.start);
                 ("hash", data)
+            }
+            Self::SocketTransparency => {
+                let data = data.number(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
+                ("socket", data.number(NFTA_SOCKET_DREG, register))
             }
             Self::Mask(mask) => {
                 let data = data

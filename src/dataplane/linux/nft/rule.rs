@@ -14,7 +14,8 @@ use super::{
 };
 use crate::core::model::{Family, Mac};
 
-/// The value `new` of `ct state`, and the value `dnat` of `ct status`.
+/// The values `related` and `new` of `ct state`, and the value `dnat` of `ct status`.
+const RELATED_CONNECTION: u32 = 4;
 const NEW_CONNECTION: u32 = 8;
 const TRANSLATED_DESTINATION: u32 = 0x20;
 
@@ -132,6 +133,19 @@ impl Rule {
             operand::connection_status().masked(TRANSLATED_DESTINATION),
             0,
         )
+    }
+
+    /// `socket transparent IS_TRANSPARENT`: such a socket would receive the packet.
+    pub(in crate::linux) fn if_for_socket(self, is_transparent: bool) -> Self {
+        self.if_equal(
+            Operand::new(Source::SocketTransparency),
+            [u8::from(is_transparent)],
+        )
+    }
+
+    /// `ct state related`
+    pub(in crate::linux) fn if_related(self) -> Self {
+        self.if_equal(operand::connection_state(), RELATED_CONNECTION)
     }
 
     /// `tcp flags & mask == flags`

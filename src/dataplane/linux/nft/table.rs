@@ -74,7 +74,7 @@ impl TableFamily {
 
 /// The table of one feature. It need not exist in the kernel, and stays there when this value is dropped.
 pub struct Table {
-    pub(super) family: TableFamily,
+    pub(in crate::linux) family: TableFamily,
     name: Cow<'static, str>,
     /// `None` for the namespace of the daemon.
     namespace: Option<File>,

@@ -1,15 +1,9 @@
 //! Objects that Weft does not manage completely: conflicting VXLAN interfaces of other programs, and the ends of our
 //! veth pairs in sandboxes.
 
-use std::{collections::BTreeMap, fs::File, os::fd::AsRawFd};
+use std::{collections::BTreeMap, fs::File};
 
-use rtnetlink::{
-    LinkUnspec,
-    packet_route::{
-        RouteNetlinkMessage,
-        nsid::{NsidAttribute, NsidMessage},
-    },
-};
+use rtnetlink::LinkUnspec;
 
 use crate::{
     core::model::{Mac, Vni},
@@ -75,7 +69,7 @@ async fn set_mtus_in(
             continue;
         };
         // A pair of another network or daemon can have the same MAC address and index.
-        if found.pair_namespace != id_of(netlink, inner).await {
+        if found.pair_namespace != namespace::id_of(netlink, inner).await {
             continue;
         }
         if let Some(tap) = taps.get(&found.name).filter(|tap| tap.mtu != mtu) {
@@ -92,27 +86,6 @@ async fn set_mtus_in(
             pending.remove(&end);
         }
     }
-}
-
-/// Returns the id that the namespace of `netlink` has for another one.
-async fn id_of(netlink: &Netlink, namespace: &File) -> Option<i32> {
-    let mut request = NsidMessage::default();
-    request
-        .attributes
-        .push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
-    let RouteNetlinkMessage::NewNsId(reply) = netlink
-        .get(RouteNetlinkMessage::GetNsId(request))
-        .await
-        .ok()?
-    else {
-        return None;
-    };
-    reply.attributes.into_iter().find_map(|attribute| {
-        let NsidAttribute::Id(id) = attribute else {
-            return None;
-        };
-        Some(id)
-    })
 }
 
 /// Returns whether the link has the MTU now.

@@ -54,8 +54,6 @@ const FORWARD: Chain = Chain::filter("forward", Hook::Forward, 10);
 const FORWARD_REVERSED: Chain = Chain::filter("reversed", Hook::Forward, 11);
 const OUTPUT: Chain = Chain::filter("output", Hook::Output, 0);
 
-/// The value `related` of `ct state`.
-const RELATED: u32 = 4;
 /// The types of ICMP and ICMPv6 for `ping`.
 const PINGS: [(Family, u8); 4] = [
     (Family::V4, 8),
@@ -311,7 +309,7 @@ pub(super) fn add_inet_rules(
     let is_reversed = Rule::new()
         .if_not_equal(label(), [0; 16])
         .if_tcp_flags(SYN, 0);
-    let related = Rule::new().if_equal(operand::connection_state(), RELATED);
+    let related = Rule::new().if_related();
     tracked.extend([is_reversed.accept(), related.accept()]);
     tracked.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
     tracked.extend(v4.accept_published_for_hosts());

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The interface of an [`Ipv6Uplink`] in its sandbox.
-const INTERFACE: &str = "uplink6";
+pub(super) const INTERFACE: &str = "uplink6";
 /// The metric of its default route. Routes of the engine and of the container have precedence.
 const METRIC: u32 = 2_048;
 /// The beginning of the names that the engine gives to interfaces.

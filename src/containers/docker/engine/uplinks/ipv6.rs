@@ -54,7 +54,9 @@ impl EngineFollower {
 
     /// Removes the uplinks of containers that have left their networks while no daemon ran. Returns whether that is complete.
     pub(in crate::docker) async fn prune_uplinks(&mut self) -> bool {
-        let bridge = self.listed_ipv6_bridge().and_then(interface_name);
+        let bridge = self
+            .listed_ipv6_bridge()
+            .and_then(EngineNetwork::bridge_interface);
         let Some(bridge) = bridge.filter(|_| !self.uplinks.is_pruned) else {
             self.uplinks.is_pruned = true;
             return true;
@@ -134,7 +136,9 @@ impl EngineFollower {
             let created: EngineNetwork = self.client.get(&format!("/networks/{name}")).await?;
             self.networks.listed.insert(created.id.clone(), created);
         }
-        Ok(self.listed_ipv6_bridge().and_then(interface_name))
+        Ok(self
+            .listed_ipv6_bridge()
+            .and_then(EngineNetwork::bridge_interface))
     }
 
     fn listed_ipv6_bridge(&self) -> Option<&EngineNetwork> {
@@ -144,10 +148,6 @@ impl EngineFollower {
             .values()
             .find(|network| network.name == name)
     }
-}
-
-fn interface_name(bridge: &EngineNetwork) -> Option<String> {
-    Some(format!("br-{}", short_id(&bridge.id)?))
 }
 
 /// Returns 12 hexadecimal digits that are new for each start of a container.

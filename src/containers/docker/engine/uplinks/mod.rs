@@ -1,9 +1,10 @@
-//! What the engine's gateway bridge lacks, compared with a container's own bridge: IPv6, and the name `eth0`, which the rules of VPN
-//! servers and firewalls expect.
+//! What the engine's gateway bridge lacks, compared with a container's own bridge: isolation from other networks, the container's
+//! address and MTU, IPv6, and the name `eth0`, which the rules of VPN servers and firewalls expect.
 //!
 //! The daemon must see the engine's sandboxes in `/run/docker/netns`, as it must to restore a deleted interface of a
 //! container. A daemon in a container of its own does not see them by default.
 
+mod gateway;
 mod ipv6;
 
 use std::{
@@ -18,18 +19,21 @@ use weft_core::model::{Mac, NetworkId};
 use weft_dataplane::{OpenSandbox, masquerade_tunnels};
 use weft_plugin::CallError;
 
-pub(in crate::docker) use self::ipv6::ipv6_bridge_name;
+pub(in crate::docker) use self::{gateway::prepare_gateway, ipv6::ipv6_bridge_name};
 use super::follow::EngineFollower;
 use crate::docker::definition::{PREFIX_OPTION, interface_prefix};
+
+const UNSEEN_SANDBOXES: &str = "cannot isolate and complete the uplinks of containers, because the daemon does not see their network namespaces; if it runs in a container, mount /run/docker/netns there with the propagation rslave";
 
 /// The uplinks of containers. Removed containers are not in it.
 #[derive(Default)]
 pub(super) struct ContainerUplinks {
-    /// The sandbox of each running container that has needed any part.
+    /// The sandbox of each running container.
     sandboxes: BTreeMap<String, String>,
     /// The containers with a sidecar that may change their network.
     with_admin_sidecar: BTreeSet<String>,
-    warnings: BTreeMap<String, String>,
+    gateways: BTreeMap<String, gateway::ComparedGateway>,
+    warnings: BTreeMap<String, Vec<String>>,
     /// Whether the ports of earlier runs of the daemon were checked.
     is_pruned: bool,
 }
@@ -76,6 +80,7 @@ impl ContainerUplinks {
     pub(super) fn remove(&mut self, container: &str) {
         self.sandboxes.remove(container);
         self.with_admin_sidecar.remove(container);
+        self.gateways.remove(container);
         self.warnings.remove(container);
     }
 }
@@ -86,17 +91,19 @@ impl EngineFollower {
     pub(super) async fn complete_uplink(&mut self, id: &str) {
         let applied = Box::pin(self.apply_uplink(id)).await;
         let name = self.containers.name(id).map_or(id, String::as_str);
-        let warning = applied.unwrap_or_else(|error| {
-            Some(format!(
-                "lacks outgoing IPv6, or NAT for its tunnels, retrying: {error}"
-            ))
-        });
-        let warning = warning.map(|warning| format!("container {name} {warning}"));
-        let before = match &warning {
-            Some(warning) => self.uplinks.warnings.insert(id.to_owned(), warning.clone()),
-            None => self.uplinks.warnings.remove(id),
+        let warnings = match applied {
+            Ok(warnings) => warnings,
+            Err(UplinkError::NoSandbox) => vec![UNSEEN_SANDBOXES.to_owned()],
+            Err(error) => vec![format!(
+                "cannot complete the uplink of container {name}, retrying: {error}"
+            )],
         };
-        if before != warning {
+        let before = self.uplinks.warnings.remove(id).unwrap_or_default();
+        let is_changed = before != warnings;
+        if !warnings.is_empty() {
+            self.uplinks.warnings.insert(id.to_owned(), warnings);
+        }
+        if is_changed {
             self.report_warnings();
         }
     }
@@ -109,7 +116,9 @@ impl EngineFollower {
             .filter(|_| !self.networks.ours.is_empty());
         let warnings = of_engine
             .into_iter()
-            .chain(self.uplinks.warnings.values().cloned())
+            .chain(BTreeSet::from_iter(
+                self.uplinks.warnings.values().flatten().cloned(),
+            ))
             .chain(self.outside_warnings());
         let faults = Faults {
             warnings: warnings.collect(),
@@ -118,37 +127,43 @@ impl EngineFollower {
         self.controller.reachability.report_faults("docker", faults);
     }
 
-    /// Returns a warning about the container, if there is one.
-    async fn apply_uplink(&mut self, id: &str) -> Result<Option<String>, UplinkError> {
+    /// Returns the warnings about the container.
+    async fn apply_uplink(&mut self, id: &str) -> Result<Vec<String>, UplinkError> {
         let needs = self
             .uplink_needs(id)
             .filter(|needs| !has_ended(&needs.sandbox));
-        let needs = needs.filter(|needs| needs.ipv6_address.is_some() || needs.admin.is_some());
         let Some(needs) = needs else {
             if let Some(sandbox) = self.uplinks.sandboxes.get(id) {
                 ipv6::detach(sandbox).await?;
                 self.uplinks.sandboxes.remove(id);
             }
-            return Ok(None);
+            return Ok(Vec::new());
         };
         self.uplinks
             .sandboxes
             .insert(id.to_owned(), needs.sandbox.clone());
-        match needs.ipv6_address.filter(|_| !needs.has_other_ipv6_route) {
-            Some(address) => self.attach_ipv6(&needs.sandbox, address).await?,
-            None => ipv6::detach(&needs.sandbox).await?,
-        }
+        let attached = match needs.ipv6_address.filter(|_| !needs.has_other_ipv6_route) {
+            Some(address) => self.attach_ipv6(&needs.sandbox, address).await,
+            None => ipv6::detach(&needs.sandbox)
+                .await
+                .map_err(UplinkError::from),
+        };
+        // The isolation must not depend on IPv6.
+        let mut warnings = self.apply_gateway(id, &needs.sandbox).await?;
+        attached?;
         let Some(admin) = needs.admin else {
-            return Ok(None);
+            return Ok(warnings);
         };
         let gateway = masquerade_tunnels(open(&needs.sandbox)?, &admin.macs).await?;
         let network = self.controller.context.network_by_id(admin.network).await?;
         let is_chosen = interface_prefix(&network).is_some_and(|prefix| prefix == "eth");
         let gateway = gateway.filter(|interface| interface != "eth0" && !is_chosen);
-        Ok(gateway.map(|interface| format!(
-            "may have a firewall, and its rules for eth0 do not apply to its default route on {interface}; to have that route on eth0, run `weft network update {} --option {PREFIX_OPTION}=lan` and restart the container, or keep the names with the value eth",
+        let name = self.containers.name(id).map_or(id, String::as_str);
+        warnings.extend(gateway.map(|interface| format!(
+            "container {name} may have a firewall, and its rules for eth0 do not apply to its default route on {interface}; to have that route on eth0, run `weft network update {} --option {PREFIX_OPTION}=lan` and restart the container, or keep the names with the value eth",
             network.name
-        )))
+        )));
+        Ok(warnings)
     }
 
     /// Returns `None` unless the container runs in a Weft network.
@@ -189,7 +204,7 @@ impl EngineFollower {
 /// Returns `false` if the daemon does not see the directory of the sandboxes.
 fn has_ended(sandbox: &str) -> bool {
     let path = Path::new(sandbox);
-    !path.exists() && path.parent().is_some_and(Path::is_dir)
+    sandbox.is_empty() || (!path.exists() && path.parent().is_some_and(Path::is_dir))
 }
 
 fn open(sandbox: &str) -> Result<OpenSandbox, UplinkError> {

@@ -1,0 +1,265 @@
+//! The rules of the host that close the other interfaces of containers with an enforced policy.
+//!
+//! ```text
+//! bridge  forward   a default bridge forwards no frame of a neighbour to such a container
+//! inet    forward   the host routes only replies and published ports to it
+//! ```
+//!
+//! A filter in the container would not work: the host masquerades the containers of other bridges with the address of the gateway.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+};
+
+use nix::libc;
+use tokio::{sync::Notify, task::JoinSet};
+
+use super::interfaces::SandboxInterface;
+use crate::{
+    core::model::Family,
+    linux::{
+        kernel::namespace,
+        nft::{
+            Address, Chain, Edit, Hook, InterfaceName, Rule, Set, Table, TableFamily,
+            operand::{self, destination, input_interface, output_interface},
+            typed,
+        },
+    },
+};
+
+const TABLE: &str = "weft-uplinks";
+/// In the bridge, this is before `br_netfilter` changes the type of a packet.
+const FORWARD: Chain = Chain::filter("forward", Hook::Forward, -200);
+
+/// The two tables. They exist only while they protect an interface, and stay when the daemon ends.
+pub struct UplinkFilter {
+    tables: Vec<Table>,
+    /// `None` if the state of the kernel is unknown.
+    installed: Option<BTreeSet<UplinkElement>>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum UplinkElement {
+    /// A port of a default bridge.
+    Port(String),
+    /// An address, and the interface of the host that leads to it.
+    Closed(IpAddr, String),
+    /// The same for a bridge that the user has created. With `br_netfilter`, its frames also pass the IP layer.
+    Shared(IpAddr, String),
+}
+
+/// The sets of one address family.
+struct UplinkSets<A> {
+    closed: Set<(A, InterfaceName)>,
+    shared: Set<(A, InterfaceName)>,
+}
+
+impl Default for UplinkFilter {
+    fn default() -> Self {
+        Self {
+            tables: [TableFamily::Inet, TableFamily::Bridge]
+                .map(|family| Table::new(family, TABLE))
+                .into(),
+            installed: None,
+        }
+    }
+}
+
+impl Drop for UplinkFilter {
+    fn drop(&mut self) {
+        namespace::close_in_background(std::mem::take(&mut self.tables));
+    }
+}
+
+impl UplinkFilter {
+    /// Notifies `changed` when another program changes a table, until the result is dropped.
+    pub async fn listen(&self, changed: &Arc<Notify>) -> io::Result<Vec<JoinSet<()>>> {
+        let mut listeners = Vec::new();
+        for table in &self.tables {
+            listeners.push(table.listen(changed.clone()).await?);
+        }
+        Ok(listeners)
+    }
+
+    /// Closes exactly these interfaces, as far as they have a port.
+    pub async fn apply(&mut self, interfaces: &[&SandboxInterface]) -> io::Result<()> {
+        let desired: BTreeSet<_> = interfaces.iter().copied().flat_map(elements).collect();
+        match self.installed.take() {
+            Some(before) if before == desired => {}
+            _ if desired.is_empty() => self.remove().await?,
+            Some(before) if !before.is_empty() && self.change(&before, &desired).await.is_ok() => {}
+            _ => self.install(&desired).await?,
+        }
+        self.installed = Some(desired);
+        Ok(())
+    }
+
+    /// Lets the next [`Self::apply`] write all rules.
+    pub fn invalidate(&mut self) {
+        self.installed = None;
+    }
+
+    /// Returns whether the kernel has the result of the last [`Self::apply`].
+    pub async fn is_intact(&self) -> io::Result<bool> {
+        let Some(installed) = &self.installed else {
+            return Ok(false);
+        };
+        let mut differences = 0;
+        for table in &self.tables {
+            let expected = if installed.is_empty() {
+                0
+            } else {
+                rules(table).len()
+            };
+            differences += table.rule_count().await?.abs_diff(expected);
+            edit_sets(table, Edit::Compare(table, &mut differences), installed).await?;
+        }
+        Ok(differences == 0)
+    }
+
+    pub(crate) async fn remove(&self) -> io::Result<()> {
+        for table in &self.tables {
+            // A kernel without nftables has no rules.
+            if table.rule_count().await.is_ok() {
+                table.delete().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn install(&self, elements: &BTreeSet<UplinkElement>) -> io::Result<()> {
+        for table in &self.tables {
+            let mut transaction = table.transaction();
+            edit_sets(table, Edit::Create(transaction.reset_table()), elements).await?;
+            transaction.add_chain(&FORWARD);
+            for rule in rules(table) {
+                transaction.add_rule(&FORWARD, rule);
+            }
+            transaction.commit().await?;
+        }
+        Ok(())
+    }
+
+    async fn change(
+        &self,
+        before: &BTreeSet<UplinkElement>,
+        after: &BTreeSet<UplinkElement>,
+    ) -> io::Result<()> {
+        for table in &self.tables {
+            let mut transaction = table.transaction();
+            edit_sets(table, Edit::Delete(&mut transaction), &(before - after)).await?;
+            edit_sets(table, Edit::Add(&mut transaction), &(after - before)).await?;
+            transaction.commit().await?;
+        }
+        Ok(())
+    }
+}
+
+impl<A: Address + Copy> UplinkSets<A> {
+    fn new() -> Self {
+        let version = if A::FAMILY == Family::V4 { 4 } else { 6 };
+        Self {
+            closed: Set::new(format!("closed{version}")),
+            shared: Set::new(format!("shared{version}")),
+        }
+    }
+
+    async fn edit(
+        &self,
+        edit: &mut Edit<'_, '_>,
+        elements: &BTreeSet<UplinkElement>,
+    ) -> io::Result<()> {
+        let entry =
+            |address, link: &str| Some(((typed::<A>(address)?, InterfaceName::new(link)), ()));
+        let mut closed = Vec::new();
+        let mut shared = Vec::new();
+        for element in elements {
+            match element {
+                UplinkElement::Closed(address, link) => closed.extend(entry(*address, link)),
+                UplinkElement::Shared(address, link) => shared.extend(entry(*address, link)),
+                UplinkElement::Port(_) => {}
+            }
+        }
+        edit.apply(&self.closed, closed).await?;
+        edit.apply(&self.shared, shared).await
+    }
+
+    fn rules(&self) -> [Rule; 3] {
+        let refused = Rule::new()
+            .if_in(destination().and(output_interface()), &self.closed)
+            .if_not_in(destination().and(input_interface()), &self.shared);
+        // An invalid packet has no direction. It may belong to a permitted connection, which a reset would end.
+        let of_client = refused.clone().if_reply(false);
+        [
+            of_client.clone().count().reset_tcp(),
+            of_client.prohibit(),
+            refused.drop(),
+        ]
+    }
+}
+
+fn ports() -> Set<InterfaceName> {
+    Set::new("ports")
+}
+
+fn elements(interface: &SandboxInterface) -> Vec<UplinkElement> {
+    let Some(port) = &interface.port else {
+        return Vec::new();
+    };
+    let link = port.bridge().unwrap_or(&port.link.name);
+    let addresses = || interface.addresses.iter().map(|address| address.0.addr());
+    let mut all =
+        Vec::from_iter(addresses().map(|address| UplinkElement::Closed(address, link.to_owned())));
+    if port.is_shared() {
+        all.extend(addresses().map(|address| UplinkElement::Shared(address, link.to_owned())));
+    } else if port.bridge.is_some() {
+        all.push(UplinkElement::Port(port.link.name.clone()));
+    }
+    all
+}
+
+async fn edit_sets(
+    table: &Table,
+    mut edit: Edit<'_, '_>,
+    elements: &BTreeSet<UplinkElement>,
+) -> io::Result<()> {
+    if table.family == TableFamily::Inet {
+        UplinkSets::<Ipv4Addr>::new()
+            .edit(&mut edit, elements)
+            .await?;
+        return UplinkSets::<Ipv6Addr>::new()
+            .edit(&mut edit, elements)
+            .await;
+    }
+    let mut names = Vec::new();
+    for element in elements {
+        if let UplinkElement::Port(name) = element {
+            names.push((InterfaceName::new(name), ()));
+        }
+    }
+    edit.apply(&ports(), names).await
+}
+
+fn rules(table: &Table) -> Vec<Rule> {
+    if table.family == TableFamily::Bridge {
+        // `br_netfilter` forwards a frame for the host if it is for a published port.
+        let of_neighbour = Rule::new()
+            .if_in(output_interface(), &ports())
+            .if_not_equal(operand::packet_type(), [libc::PACKET_HOST]);
+        return vec![of_neighbour.count().drop()];
+    }
+    let permitted = [
+        Rule::new().if_reply(true),
+        Rule::new().if_destination_was_translated(),
+        Rule::new().if_related(),
+    ];
+    [
+        permitted.map(Rule::accept),
+        UplinkSets::<Ipv4Addr>::new().rules(),
+        UplinkSets::<Ipv6Addr>::new().rules(),
+    ]
+    .concat()
+}
