@@ -17,7 +17,7 @@ use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
-    time::sleep,
+    time::{MissedTickBehavior, interval, sleep},
 };
 use weft_api::{
     client::{Client, ClientError},
@@ -127,6 +127,10 @@ impl FollowedContainer {
         let output = events.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let mut lines = BufReader::new(output).lines();
         let mut has_events = true;
+// Other events, such as those of `podman exec`, must not postpone an inspection.
+let mut inspections = interval(INSPECT_EVERY);
+inspections.set_missed_tick_behavior(MissedTickBehavior::Delay);
+inspections.reset();
         loop {
             let event: Value = tokio::select! {
                 line = lines.next_line(), if has_events => {
@@ -134,7 +138,7 @@ impl FollowedContainer {
                     has_events = line.is_some();
                     serde_json::from_str(&line.unwrap_or_default()).unwrap_or_default()
                 }
-                () = sleep(INSPECT_EVERY), if !has_events || lacks_health_events || name != applied_name => Value::Null,
+                _ = inspections.tick(), if !has_events || lacks_health_events || name != applied_name => Value::Null,
             };
             update.healthy = Some(match event["Status"].as_str() {
                 Some("died" | "cleanup" | "remove") => return Ok(()),

@@ -182,7 +182,7 @@ impl Bypass {
             ),
             Self::UnreadableSandbox(reason) => (
                 format!("the policy of network {name} cannot protect the other interfaces of container {names}: {reason}"),
-                format!("if that path has changed, run `weft endpoint repair {name} {names}`; if the daemon runs in a container, mount the directory there with the propagation rslave"),
+                "if the daemon runs in a container, mount that directory there with the propagation rslave".to_owned(),
             ),
         };
         let is_unprotected = matches!(
@@ -204,10 +204,9 @@ impl Bypass {
 fn permits_all(policy: &NetworkPolicy, endpoint: &StoredEndpoint) -> bool {
     let label = properties::record(endpoint, POLICY)
         .and_then(|record| record.allow.parse::<AllowList>().ok());
-    let mut permissions = label
-        .iter()
-        .chain([&policy.allow])
-        .flat_map(AllowList::iter);
-    permissions
-        .any(|permission| permission.source == PolicySource::Any && permission.ports.is_none())
+    label.iter().chain([&policy.allow]).any(is_unrestricted)
+}
+
+pub(super) fn is_unrestricted(list: &AllowList) -> bool {
+    list.iter().any(|permission| permission.source == PolicySource::Any && permission.ports.is_none())
 }

@@ -14,7 +14,7 @@ use weft_core::{
     tables::POLICY,
 };
 
-use super::{Policies, options::applies_policy};
+use super::{Policies, bypasses::is_unrestricted, options::applies_policy};
 use crate::{
     ControllerError,
     context::{
@@ -155,7 +155,7 @@ fn label_fault(
         Ok(_) if record.is_pending && policy.is_active() => format!(
             "the labels of {container} are unknown, and permit no connection: its runtime has not reported them; restart it"
         ),
-        Ok(_) if !policy.is_active() && !record.allow.is_empty() => format!(
+        Ok(list) if !policy.is_active() && !record.allow.is_empty() && !is_unrestricted(&list) => format!(
             "the label {ALLOW} of {container} {}",
             without_effect(network)
         ),
