@@ -191,7 +191,7 @@ fn show_denials(network: &NetworkDenials) -> String {
     }
     text += &format!("\n{}", table.render());
     if !network.labels.is_empty() {
-        let mut table = Listing::new(&["CONTAINER", "LABEL THAT PERMITS ALL THESE FLOWS"]);
+        let mut table = Listing::new(&["CONTAINER", "PROPOSED LABEL"]);
         for (container, allow) in &network.labels {
             let label = format!("{ALLOW}: \"{allow}\"");
             table.row(Tone::Plain, vec![container.clone(), label]);

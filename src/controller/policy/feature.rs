@@ -5,7 +5,8 @@ use weft_core::{
     model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
     overlay::ComparedItem,
     policy::{self, NetworkPolicy, PolicyMode, REVISION_OPTION},
-    tables::POLICY,
+    services::labels::compose_service,
+    tables::{COMPOSE_SERVICES, POLICY},
 };
 use weft_driver::Options;
 use weft_store::{Store, StoredEndpoint};
@@ -102,7 +103,10 @@ impl NetworkFeature for Policies {
         endpoint: &mut StoredEndpoint,
         labels: &ContainerLabels,
     ) {
-        let new = policy::record_of_labels(&NetworkPolicy::of(network), labels);
+        let policy = NetworkPolicy::of(network);
+        let service = compose_service(labels).filter(|_| policy.is_active());
+        properties::set_record(endpoint, COMPOSE_SERVICES, service.as_ref());
+        let new = policy::record_of_labels(&policy, labels);
         if new != properties::record(endpoint, POLICY) {
             endpoint.entries.retain(|entry| !POLICY.is(&entry.table));
             let id = endpoint.record.id;

@@ -29,9 +29,9 @@ pub use name::{DnsName, Key, LimitError, Name, TableName, Value};
 pub use net::{Family, Mac, MacError, Prefix, Vni, Vtep};
 pub use printable::{controls_terminal, printable};
 pub use record::{
-    BlockRecord, CapabilitiesRecord, DnsNamesRecord, EndpointRecord, LabelsRecord, LeaderRecord,
-    MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord, PolicyRecord,
-    Subnet, TableEntry,
+    BlockRecord, CapabilitiesRecord, ComposeService, DnsNamesRecord, EndpointRecord, LabelsRecord,
+    LeaderRecord, MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord,
+    PolicyRecord, Subnet, TableEntry,
 };
 pub(crate) use revisions::{RevisedEvents, first_revision};
 pub(crate) use schema::{as_text, strings};

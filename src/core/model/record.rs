@@ -100,6 +100,18 @@ pub struct PolicyRecord {
     pub is_pending: bool,
 }
 
+/// The service of a container in its Compose file.
+#[doc(hidden)]
+#[derive(
+    Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize, JsonSchema,
+)]
+pub struct ComposeService {
+    /// `PROJECT/SERVICE`.
+    pub name: String,
+    /// Whether the container is from `docker compose run`.
+    pub is_job: bool,
+}
+
 impl NetworkRecord {
     /// Returns whether both records describe one network, whatever its options are. The id alone is not enough: a state that was
     /// rolled back can assign it again.

@@ -1,31 +1,29 @@
 //! Groups the clients of an audit, and selects a source that includes one group and no other service.
-//!
-//! Nodes do not replicate the project of a container, but Compose writes it into the name: `PROJECT-SERVICE-1` for a replica, and
-//! `PROJECT-SERVICE-run-ID` for a job. Its *stem* is `PROJECT-SERVICE`. A container with `container_name` is a service of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PolicySource;
-use crate::model::Name;
+use crate::model::{ComposeService, Name};
 
 /// Minimum number of hexadecimal digits in a name that an engine derives from an id.
 const SHORT_ID: usize = 12;
-const SEPARATORS: [char; 2] = ['-', '_'];
 
 /// The names of a container or host, which may have ended.
 #[derive(Clone, Copy)]
 pub(super) struct ClientNames<'a> {
     pub(super) name: &'a Name,
     pub(super) sources: &'a BTreeSet<PolicySource>,
-    pub(super) is_standalone: bool,
+    pub(super) service: Option<&'a ComposeService>,
 }
 
-/// What the replicas of a service have in common, or its jobs. Outside of Compose, containers with equal aliases are replicas.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(super) struct ClientGroup {
-    pub(super) stems: BTreeSet<String>,
-    names: BTreeSet<String>,
-    is_job: bool,
+/// The clients that share a row of the audit.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum ClientGroup {
+    /// The replicas of a service, or its jobs.
+    Service(ComposeService),
+    /// The hosts, or the containers with random names and these aliases. A row for each job would flood the log.
+    Unnamed(BTreeSet<PolicySource>),
+    Container(Name),
 }
 
 /// The known clients of a network.
@@ -39,21 +37,21 @@ pub(super) struct KnownClients {
 
 impl ClientNames<'_> {
     pub(super) fn group(self) -> ClientGroup {
-        let own = self.name.as_str().to_ascii_lowercase();
-        let mut group = ClientGroup::default();
-        for name in self.sources.iter().map(PolicySource::to_string) {
-            let is_incidental = is_id(&name) || (self.is_standalone && name == own);
-            if let Some((stem, is_job)) = self.read_stem(&name) {
-                group.stems.insert(stem.to_owned());
-                group.is_job |= is_job;
-            } else if !is_incidental {
-                group.names.insert(name);
-            }
+        if let Some(service) = self.service {
+            return ClientGroup::Service(service.clone());
         }
-        if group == ClientGroup::default() {
-            group.names.insert(own);
+        let aliases = BTreeSet::from_iter(
+            self.sources
+                .iter()
+                .filter(|source| self.is_alias(source))
+                .cloned(),
+        );
+        if aliases.contains(&PolicySource::Host)
+            || (looks_random(self.name.as_str()) && !aliases.is_empty())
+        {
+            return ClientGroup::Unnamed(aliases);
         }
-        group
+        ClientGroup::Container(self.name.clone())
     }
 
     /// Returns the best of the accepted sources for a label. An alias outlives the container, and includes its replicas.
@@ -73,24 +71,20 @@ impl ClientNames<'_> {
 
     /// Returns whether a successor of the container can have this source.
     fn is_lasting(self, source: &PolicySource) -> bool {
-        let name = source.to_string();
-        !is_id(&name) && self.read_stem(&name).is_none_or(|(_, is_job)| !is_job)
+        let is_job = self.service.is_some_and(|service| service.is_job);
+        self.is_alias(source) || (!is_job && !is_id(&source.to_string()))
     }
 
-    /// Returns the stem of a name, and whether it is that of a job. The service in it must be a source.
-    fn read_stem(self, name: &str) -> Option<(&str, bool)> {
-        possible_stems(name).find(|(stem, _)| {
-            self.sources.iter().any(|source| {
-                let project = stem.strip_suffix(source.to_string().as_str());
-                project.is_some_and(|project| project.ends_with(SEPARATORS))
-            })
-        })
+    fn is_alias(self, source: &PolicySource) -> bool {
+        let name = source.to_string();
+        !is_id(&name) && !name.eq_ignore_ascii_case(self.name.as_str())
     }
 }
 
 impl ClientGroup {
     fn is_same_service(&self, other: &Self) -> bool {
-        self == other || (!self.stems.is_empty() && self.stems == other.stems)
+        self == other
+            || matches!((self, other), (Self::Service(own), Self::Service(other)) if own.name == other.name)
     }
 }
 
@@ -122,23 +116,13 @@ impl KnownClients {
     }
 }
 
-/// Returns the stems that a name in lower case may have, each with whether it is then that of a job.
-pub(super) fn possible_stems(name: &str) -> impl Iterator<Item = (&str, bool)> {
-    // Compose prefixes an id while it replaces a container.
-    let prefixed = name.split_once('_').filter(|(prefix, _)| is_id(prefix));
-    let name = prefixed.map_or(name, |(_, rest)| rest);
-    let (stem, last) = name.rsplit_once(SEPARATORS).unwrap_or_default();
-    let is_number = |text: &str| text.parse::<u32>().is_ok();
-    let of_run = stem
-        .rsplit_once(SEPARATORS)
-        .filter(|(_, word)| *word == "run" && (is_id(last) || is_number(last)));
-    let is_of_podman_run = last.strip_prefix("tmp").is_some_and(is_number);
-    let stems = [
-        of_run.map(|(stem, _)| (stem, true)),
-        is_of_podman_run.then_some((stem, true)),
-        is_number(last).then_some((stem, false)),
-    ];
-    stems.into_iter().flatten()
+/// Returns whether a name has the form that engines choose, as in `happy_curie`.
+fn looks_random(name: &str) -> bool {
+    let is_word = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase());
+    is_id(name)
+        || name
+            .split_once('_')
+            .is_some_and(|(first, second)| is_word(first) && is_word(second))
 }
 
 fn is_id(name: &str) -> bool {

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use super::{
     AllowList, NetworkPolicy, Permission, PolicyElements, PolicyEndpoint, PolicyMode,
     PolicySnapshot, PolicySource,
-    clients::{ClientGroup, ClientNames, possible_stems},
+    clients::{ClientGroup, ClientNames},
     verdict::{has_permission, permits},
 };
 use crate::{
-    model::{EndpointId, Name, NetworkRecord, Port, PortProtocol, UnixMillis},
+    model::{ComposeService, EndpointId, Name, NetworkRecord, Port, PortProtocol, UnixMillis},
     services::names::ALL_NETWORKS,
 };
 
@@ -55,9 +55,10 @@ pub struct Denial {
     pub client: Name,
     /// The sources that include it.
     pub sources: BTreeSet<PolicySource>,
-    /// Whether the client is known to belong to no Compose project.
-    #[serde(default)]
-    is_standalone: bool,
+    /// The Compose service of the client.
+    client_service: Option<ComposeService>,
+    /// The Compose service of the server.
+    server_service: Option<ComposeService>,
     /// The name of the container, or the address if no label can permit the flow.
     pub server: String,
     /// The name under which a successor of that container would be found.
@@ -240,7 +241,7 @@ impl Denial {
         ClientNames {
             name: &self.client,
             sources: &self.sources,
-            is_standalone: self.is_standalone,
+            service: self.client_service.as_ref(),
         }
     }
 }
@@ -321,7 +322,7 @@ impl PolicySnapshot {
                 .all(|other| other.names().group() == client.names().group())
         {
             denial.sources.clone_from(&client.sources);
-            denial.is_standalone = client.is_standalone;
+            denial.client_service.clone_from(&client.service);
         }
     }
 
@@ -332,13 +333,8 @@ impl PolicySnapshot {
         if found.is_empty()
             && let Some(alias) = &denial.server_alias
         {
-            let name = denial.server.to_ascii_lowercase();
             found = self.named(&alias.to_string());
-            found.retain(|server| {
-                let stems = server.names().group().stems;
-                (server.is_standalone && stems.is_empty())
-                    || possible_stems(&name).any(|(stem, _)| stems.contains(stem))
-            });
+            found.retain(|server| server.service == denial.server_service);
         }
         found
     }
@@ -369,7 +365,8 @@ fn name(
     let stray = Denial {
         client: client.record.name.clone(),
         sources: client.sources.clone(),
-        is_standalone: client.is_standalone,
+        client_service: client.service.clone(),
+        server_service: None,
         server: flow.server.to_string(),
         server_alias: None,
         address: Some(flow.client),
@@ -388,6 +385,7 @@ fn name(
     let source = client.names().preferred_source(|_| true);
     Some(Denial {
         server: server.record.name.to_string(),
+        server_service: server.service.clone(),
         server_alias: server.names().preferred_source(|_| true),
         address: None,
         allow: source.map(|source| Permission::new(source, port)),

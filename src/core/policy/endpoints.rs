@@ -13,11 +13,11 @@ use super::{
 use crate::{
     keys,
     model::{
-        ContainerLabels, DnsName, EndpointId, EndpointRecord, Key, NodeId, PolicyRecord, TableName,
-        Value,
+        ComposeService, ContainerLabels, DnsName, EndpointId, EndpointRecord, Key, NodeId,
+        PolicyRecord, TableName, Value,
     },
     services::{labels, names::EndpointNameIndex},
-    tables::{POLICY, TableKey},
+    tables::{COMPOSE_SERVICES, POLICY, TableKey},
 };
 
 /// The only label of a container until its runtime reports the real ones.
@@ -28,6 +28,7 @@ pub const PENDING_LABEL: &str = keys::PENDING;
 pub struct PolicyEndpoints {
     pub(super) index: EndpointNameIndex,
     records: BTreeMap<EndpointId, PolicyRecord>,
+    services: BTreeMap<EndpointId, ComposeService>,
     /// The nodes that do not apply policies, so that their containers can use any address.
     outdated_nodes: BTreeSet<NodeId>,
 }
@@ -48,8 +49,7 @@ pub struct PolicyEndpoint {
     pub allow: Result<AllowList, AllowError>,
     /// Whether its names and its label are not known yet.
     pub is_pending: bool,
-    /// Whether it belongs to no Compose project.
-    pub(super) is_standalone: bool,
+    pub(super) service: Option<ComposeService>,
 }
 
 /// Returns the entry of a container with these labels; `None` if it needs none.
@@ -81,6 +81,13 @@ impl PolicyEndpoints {
         value: Option<&Value>,
     ) -> Vec<IpAddr> {
         let id = EndpointId::from_bytes(key.as_bytes());
+        if let Some(id) = id.filter(|_| COMPOSE_SERVICES.is(table)) {
+            match value.and_then(|value| COMPOSE_SERVICES.read_record(value).ok()) {
+                Some(service) => self.services.insert(id, service),
+                None => self.services.remove(&id),
+            };
+            return self.addresses(id);
+        }
         let Some(id) = id.filter(|_| POLICY.is(table) || EndpointNameIndex::reads(table)) else {
             return Vec::new();
         };
@@ -99,6 +106,7 @@ impl PolicyEndpoints {
     pub(super) fn clear(&mut self) {
         self.index = EndpointNameIndex::default();
         self.records.clear();
+        self.services.clear();
     }
 
     /// Sets whether a node lacks the capability. Returns whether that is a change.
@@ -115,7 +123,6 @@ impl PolicyEndpoints {
         let indexed = self.index.get(id)?;
         let node = indexed.node?;
         let record = self.records.get(&id).cloned().unwrap_or_default();
-        let is_standalone = record.alias.is_none();
         let alias = record.alias.map(|name| name.as_str().to_ascii_lowercase());
         let names = self.index.names(id).into_iter().chain(alias);
         let sources = if self.outdated_nodes.contains(&node) {
@@ -135,7 +142,7 @@ impl PolicyEndpoints {
             sources,
             allow: record.allow.parse(),
             is_pending: record.is_pending,
-            is_standalone,
+            service: self.services.get(&id).cloned(),
         })
     }
 
@@ -175,7 +182,7 @@ impl PolicyEndpoint {
         ClientNames {
             name: &self.record.name,
             sources: &self.sources,
-            is_standalone: self.is_standalone,
+            service: self.service.as_ref(),
         }
     }
 }

@@ -7,10 +7,11 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use super::*;
 use crate::{
     model::{
-        ContainerLabels, DnsName, EndpointId, EndpointRecord, Mac, Name, NamesRecord, NetworkId,
-        NetworkRecord, NodeId, PolicyRecord, Port, Prefix, TableEntry, UnixMillis,
+        ComposeService, ContainerLabels, DnsName, EndpointId, EndpointRecord, Mac, Name,
+        NamesRecord, NetworkId, NetworkRecord, NodeId, PolicyRecord, Port, Prefix, TableEntry,
+        UnixMillis,
     },
-    tables::{ENDPOINTS, NAMES, POLICY},
+    tables::{COMPOSE_SERVICES, ENDPOINTS, NAMES, POLICY},
 };
 
 const OWN: NodeId = NodeId(1);
@@ -229,14 +230,47 @@ fn replicas_and_jobs_have_one_row_each() {
             &["web"],
             "",
         );
-        lab.start(number + 4, &["cron"], "");
     }
-    let log = lab.record(&Vec::from_iter((2..8).map(|client| (client, 80))));
-    assert_eq!(lab.proposals(&log), ["cron:80", "web:80", "web:80"]);
+    let log = lab.record(&Vec::from_iter((2..6).map(|client| (client, 80))));
+    assert_eq!(lab.proposals(&log), ["web:80", "web:80"]);
 
     lab.start_service(8, "blog_web_1", &["web"], "");
 
-    assert_eq!(lab.proposals(&log), ["cron:80", "none", "none"]);
+    assert_eq!(lab.proposals(&log), ["none", "none"]);
+}
+
+#[test]
+fn names_of_containers_do_not_split_a_service() {
+    let mut lab = PolicyLab::with_database();
+    lab.start_service(2, "shop-main", &["api"], "");
+    lab.start_service(3, "shop-run-migration", &["api"], "");
+
+    let log = lab.record(&[(2, 80), (3, 80)]);
+
+    assert_eq!(lab.proposals(&log), ["api:80", "api:80"]);
+}
+
+#[test]
+fn shared_alias_is_proposed_only_for_containers_with_random_names() {
+    for (names, expected) in [
+        (["billing", "blog"], "billing:80"),
+        (["happy_curie", "sad_bohr"], "backend:80"),
+    ] {
+        let mut lab = PolicyLab::with_database();
+        for (number, name) in (2..).zip(names) {
+            lab.start(number, &["backend"], "");
+            let mut record = ENDPOINTS
+                .read_record(&entries(number, &[], "")[0].value)
+                .unwrap();
+            record.name = Name::new(name).unwrap();
+            lab.handle(number, &ENDPOINTS.entry(&record.id, &record), true);
+        }
+        lab.apply();
+
+        let log = lab.record(&[(2, 80)]);
+
+        assert_eq!(lab.proposals(&log), [expected]);
+    }
 }
 
 #[test]
@@ -274,7 +308,8 @@ fn log_of_release_0_4_0_gets_an_exclusive_source() {
     lab.start_service(2, "shop-web-1", &["web"], "");
     let mut stored = serde_json::json!(lab.record(&[(2, 80)]).report(&network(&[])));
     let row = stored["denials"][0].as_object_mut().unwrap();
-    row.remove("is_standalone").unwrap();
+    row.remove("client_service").unwrap();
+    row.remove("server_service").unwrap();
     lab.start_service(2, "blog-web-1", &["web"], "");
 
     let log = DenialLog::restore(serde_json::from_value(stored).unwrap());
@@ -332,7 +367,7 @@ impl PolicyLab {
         lab
     }
 
-    /// Starts a container of Compose. The first alias is its service.
+    /// Starts a container of Compose. The first word of its name is its project, and the first alias its service.
     fn start_service(&mut self, number: u8, name: &str, aliases: &[&str], label: &str) {
         let [endpoint, names, _] = entries(number, aliases, label);
         let mut record = ENDPOINTS.read_record(&endpoint.value).unwrap();
@@ -342,10 +377,15 @@ impl PolicyLab {
             alias: DnsName::new(aliases[0]).ok(),
             is_pending: false,
         };
+        let service = ComposeService {
+            name: format!("{}/{}", name.split(['-', '_']).next().unwrap(), aliases[0]),
+            is_job: name.contains("run"),
+        };
         for entry in [
             ENDPOINTS.entry(&record.id, &record),
             names,
             POLICY.entry(&record.id, &policy),
+            COMPOSE_SERVICES.entry(&record.id, &service),
         ] {
             self.handle(number, &entry, true);
         }

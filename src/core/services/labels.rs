@@ -9,8 +9,8 @@ use super::{
 use crate::{
     keys::{self, DEFAULT_NAME, PROJECT, REPLICAS, SINCE, STATEFUL, TOO_LARGE},
     model::{
-        ContainerLabels, Name, NetworkRecord, PORTS_MAX, PortError, PortMapping, ServiceSpec,
-        UnixMillis,
+        ComposeService, ContainerLabels, Name, NetworkRecord, PORTS_MAX, PortError, PortMapping,
+        ServiceSpec, UnixMillis,
     },
 };
 
@@ -100,6 +100,18 @@ pub enum LabelStep<'a> {
     Conflict,
     /// No container has the labels any more.
     Remove,
+}
+
+/// Returns the service of a container; `None` if Compose has not created it.
+#[doc(hidden)]
+pub fn compose_service(all: &ContainerLabels) -> Option<ComposeService> {
+    let part = |key: &str| Some(String::from_iter(all.get(key)?.chars().take(PROJECT_MAX)));
+    Some(ComposeService {
+        name: format!("{}/{}", part(COMPOSE_PROJECT)?, part(COMPOSE_SERVICE)?),
+        is_job: all
+            .get(COMPOSE_ONE_OFF)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true")),
+    })
 }
 
 /// Returns the labels of a container that the nodes of a network receive.

@@ -28,9 +28,9 @@ pub use self::{
 use crate::{
     ipam::DefaultPools,
     model::{
-        BlockRecord, CapabilitiesRecord, ContainerLabels, DnsNamesRecord, EndpointId,
-        EndpointRecord, Hlc, HostRecord, LabelsRecord, LeaderRecord, MemberRecord, Name,
-        NamesRecord, NetworkId, NetworkRecord, NodeId, NodeRecord, PeerRecord, PolicyRecord,
+        BlockRecord, CapabilitiesRecord, ComposeService, ContainerLabels, DnsNamesRecord,
+        EndpointId, EndpointRecord, Hlc, HostRecord, LabelsRecord, LeaderRecord, MemberRecord,
+        Name, NamesRecord, NetworkId, NetworkRecord, NodeId, NodeRecord, PeerRecord, PolicyRecord,
         Prefix, ReadinessRecord, ServiceRecord, TableName,
     },
     overlay::{UnderlayRecord, WireguardRecord},
@@ -119,6 +119,11 @@ pub const HOSTS: Table<EndpointId, HostRecord> = Table::new("weft-7c1e94b2.hosts
 /// The permissions in the labels of containers.
 pub const POLICY: Table<EndpointId, PolicyRecord> = Table::new("weft-7c1e94b2.policy", Networks);
 
+/// The Compose services of containers, in networks with a policy.
+#[doc(hidden)]
+pub const COMPOSE_SERVICES: Table<EndpointId, ComposeService> =
+    Table::new("weft-7c1e94b2.compose", Networks);
+
 /// The locations of endpoints. This table belongs to the overlay driver.
 pub const OVERLAY_PEERS: Table<EndpointId, PeerRecord> = Table::released("overlay_peers", Networks);
 
@@ -130,6 +135,7 @@ pub fn describes_endpoints(table: &TableName) -> bool {
         || CONTAINER_LABELS.is(table)
         || HOSTS.is(table)
         || POLICY.is(table)
+        || COMPOSE_SERVICES.is(table)
 }
 
 /// Returns whether a table of a network is Weft's own, so that users cannot write it.

@@ -149,6 +149,14 @@ fn policy_records_keep_their_bytes() {
     let entry = POLICY.entry(&ENDPOINT, &record);
 
     assert_eq!(entry.value.as_bytes(), [1, b'a', 1, 1, b'b', 1]);
+    let service = ComposeService {
+        name: "a".to_owned(),
+        is_job: true,
+    };
+    assert_eq!(
+        COMPOSE_SERVICES.entry(&ENDPOINT, &service).value.as_bytes(),
+        [1, b'a', 1]
+    );
 }
 
 #[test]
