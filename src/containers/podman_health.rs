@@ -127,10 +127,10 @@ impl FollowedContainer {
         let output = events.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let mut lines = BufReader::new(output).lines();
         let mut has_events = true;
-// Other events, such as those of `podman exec`, must not postpone an inspection.
-let mut inspections = interval(INSPECT_EVERY);
-inspections.set_missed_tick_behavior(MissedTickBehavior::Delay);
-inspections.reset();
+        // Other events, such as those of `podman exec`, must not postpone an inspection.
+        let mut inspections = interval(INSPECT_EVERY);
+        inspections.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        inspections.reset();
         loop {
             let event: Value = tokio::select! {
                 line = lines.next_line(), if has_events => {

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeSet,
     io::ErrorKind,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
     DEADLINE, EngineHost, Engines, IMAGE, Inbox, ListedAddress, Observation, Origin, PublicDns,
-    connect_in, inside, reaches_bound_server, until,
+    connect_in, inside, open_in, reaches_bound_server, until,
 };
 use futures_util::future::try_join_all;
 use serde_json::json;
@@ -137,6 +137,15 @@ pub(super) async fn bridges_of_podman_are_closed() -> anyhow::Result<()> {
     until_open(&on_host, &late, &["eth1/4"]).await?;
     ensure_access(&[(&stranger, &late, &[])]).await?;
 
+    // Other machines can use a route only to a bridge that the user has created.
+    let routes = format!(
+        "for subnet in 10.88.0.0/16 10.89.0.0/16; do ip route add $subnet via {}; done",
+        host.address()
+    );
+    inside(&outside, &["sh", "-ec", &routes])?;
+    until_open(&outside, &stranger, &["eth1/4"]).await?;
+    ensure_access(&[(&outside, &db, &[]), (&outside, &vault, &["eth1/4"])]).await?;
+
     let published = SocketAddr::new(host.address().parse()?, 8080);
     for client in [&outside, &on_host, &other, &stranger, &web] {
         until_page(client, published).await?;
@@ -175,7 +184,7 @@ async fn status_reports_the_ways_around_a_policy() -> anyhow::Result<()> {
     let other = start(host, "other", "--network app").await?;
     start(host, "cache", GUARDED).await?;
     start(host, "vault", GUARDED).await?;
-    let in_bridge = "the policy of network app does not apply in the bridge blog, where other containers can reach db, other";
+    let in_bridge = "the policy of network app does not apply in the bridge blog, where other containers may reach db, other";
     let in_network = "the policy of network app does not apply in network front, where";
 
     for name in ["everyones", "db", "other"] {
@@ -185,7 +194,17 @@ async fn status_reports_the_ways_around_a_policy() -> anyhow::Result<()> {
         docker(host, &format!("network connect bridge {name}")).await?;
         docker(host, &format!("network connect front {name}")).await?;
     }
-    until_check(host, true, &[in_bridge, in_network, AUDIT_WARNING]).await?;
+    until_check(
+        host,
+        true,
+        &[
+            in_bridge,
+            in_network,
+            AUDIT_WARNING,
+            "of cache, everyones in",
+        ],
+    )
+    .await?;
 
     set_mode(host, "enforce").await?;
     host.stop_weft()?;
@@ -257,6 +276,15 @@ async fn uplink_serves_the_own_addresses_and_has_the_mtu() -> anyhow::Result<()>
     }
     until_page(&outside, SocketAddr::new(public, 8080)).await?;
 
+    udp_client_may_start_before_its_server(&outside, SocketAddr::new(public, 8000), &web)?;
+
+    docker(host, "network disconnect app web").await?;
+    until("the MTU ends with its network", async || {
+        let route = inside(&web, &["ip", "route", "show", "default"])?;
+        Ok(Observation::when(!route.contains("mtu 1300"), || route))
+    })
+    .await?;
+
     let status = host.weft(&["status"]).await?.stdout;
     ensure!(!status.contains("userland-proxy"), "{status}");
     docker(host, "rm --force web").await?;
@@ -264,7 +292,30 @@ async fn uplink_serves_the_own_addresses_and_has_the_mtu() -> anyhow::Result<()>
     host.restart_engine_with(&settings).await?;
     start(host, "site", "--network app -p 8080:80").await?;
     until_status(host, "userland-proxy").await?;
+    start(host, "db", "--network back").await?;
+    docker(host, "network connect bridge db").await?;
+    until_status(host, "network back cuts off db").await?;
     engines.end()
+}
+
+fn udp_client_may_start_before_its_server(
+    client: &Path,
+    published: SocketAddr,
+    server: &Path,
+) -> anyhow::Result<()> {
+    let client = open_in(client.to_owned(), || UdpSocket::bind("0.0.0.0:0"))?;
+    client.connect(published)?;
+    client.set_read_timeout(Some(DEADLINE))?;
+    client.send(b"early")?;
+    let refusal = client.recv(&mut [0; 8]).map_err(|error| error.kind());
+    ensure!(refusal == Err(ErrorKind::ConnectionRefused), "{refusal:?}");
+
+    let server = open_in(server.to_owned(), || UdpSocket::bind("10.9.0.200:3000"))?;
+    server.set_read_timeout(Some(DEADLINE))?;
+    client.send(b"late")?;
+
+    ensure!(server.recv(&mut [0; 8])? == 4);
+    Ok(())
 }
 
 /// Uses datagrams, because the isolated port would drop the reply to a connection.
@@ -388,12 +439,16 @@ async fn until_tables(host: &EngineHost, count: usize) -> anyhow::Result<()> {
     .await
 }
 
-/// Waits for a result of `status --check`, and for a status with these texts and without the container that permits all clients.
+/// Waits for a result of `status --check`, and for a status with these texts and no bypass of the container that permits all clients.
 async fn until_check(host: &EngineHost, passes: bool, texts: &[&str]) -> anyhow::Result<String> {
     until(&format!("the status has {texts:?}"), async || {
         let status = host.weft(&["status"]).await?.stdout;
         let has_all = texts.iter().all(|text| status.contains(text));
-        ensure!(has_all && !status.contains("everyones"), "{status}");
+        let mut bypasses = status.lines().filter(|line| !line.contains(AUDIT_WARNING));
+        ensure!(
+            has_all && bypasses.all(|line| !line.contains("everyones")),
+            "{status}"
+        );
         let check = host.weft(&["status", "--check"]).await?;
         ensure!(check.done().is_ok() == passes, "{check:?}");
         Ok(Observation::Satisfied(status))

@@ -1,4 +1,4 @@
-//! Reports the ways around a policy that the [guard of the uplinks](super::uplinks) does not close.
+//! Reports the ways around a policy that the [guard of the uplinks](super::uplinks) does not close, and those whose closing may surprise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,6 +47,8 @@ enum Bypass {
     SharedBridge(String),
     /// A default bridge during an audit.
     UnrecordedBridge(String),
+    /// Docker's default bridge, if published ports need direct traffic between its containers.
+    BridgeWithoutProxy,
     WeakerNetwork(Name),
     UnfilteredInterface(String),
     UnreadableSandbox(String),
@@ -89,10 +91,13 @@ impl PolicyBypasses {
         let mut containers = BTreeMap::<Bypass, BTreeSet<Name>>::new();
         for endpoint in self.store.own_endpoints(network.id).await? {
             if endpoint.joined
-                && !permits_all(&policy, &endpoint)
                 && let Some(sandbox) = self.guard.sandbox(&endpoint.record).await
             {
-                for bypass in self.of_sandbox(&policy, sandbox, all).await? {
+                let mut found = self.of_sandbox(&policy, sandbox, all).await?;
+                if permits_all(&policy, &endpoint) {
+                    found.retain(Bypass::is_closed_by_enforce);
+                }
+                for bypass in found {
                     containers
                         .entry(bypass)
                         .or_default()
@@ -149,12 +154,19 @@ impl PolicyBypasses {
                 names.get(bridge).map_or(bridge, String::as_str),
             )));
         }
+        if port.lacks_proxy() {
+            return Some(Bypass::BridgeWithoutProxy);
+        }
         (!policy.is_enforced() && !port.is_isolated())
             .then(|| Bypass::UnrecordedBridge(bridge.to_owned()))
     }
 }
 
 impl Bypass {
+    fn is_closed_by_enforce(&self) -> bool {
+        matches!(self, Self::UnrecordedBridge(_) | Self::BridgeWithoutProxy)
+    }
+
     fn fault(&self, network: &NetworkRecord, containers: &BTreeSet<Name>) -> NodeFault {
         let name = &network.name;
         let mut names =
@@ -165,12 +177,16 @@ impl Bypass {
         let accept = format!("give public containers the label {ALLOW}=any");
         let (message, remedy) = match self {
             Self::SharedBridge(bridge) => (
-                format!("the policy of network {name} does not apply in the bridge {bridge}, where other containers can reach {names}"),
+                format!("the policy of network {name} does not apply in the bridge {bridge}, where other containers may reach {names}"),
                 format!("remove them from that bridge (with Podman, use the network podman instead), or {accept}"),
             ),
             Self::UnrecordedBridge(bridge) => (
                 format!("the audit of network {name} does not record the connections of {names} in the bridge {bridge}"),
                 "enforce will close that bridge, so let their peers use the Weft network or a published port".to_owned(),
+            ),
+            Self::BridgeWithoutProxy => (
+                format!("with enforce, network {name} cuts off {names} from the other containers of the bridge docker0, also at published ports, because Docker has the setting userland-proxy: false"),
+                "remove that setting from daemon.json, or connect them only to Weft networks".to_owned(),
             ),
             Self::WeakerNetwork(other) => (
                 format!("the policy of network {name} does not apply in network {other}, where other containers can reach {names}"),
@@ -208,5 +224,6 @@ fn permits_all(policy: &NetworkPolicy, endpoint: &StoredEndpoint) -> bool {
 }
 
 pub(super) fn is_unrestricted(list: &AllowList) -> bool {
-    list.iter().any(|permission| permission.source == PolicySource::Any && permission.ports.is_none())
+    list.iter()
+        .any(|permission| permission.source == PolicySource::Any && permission.ports.is_none())
 }

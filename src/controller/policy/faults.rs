@@ -155,10 +155,12 @@ fn label_fault(
         Ok(_) if record.is_pending && policy.is_active() => format!(
             "the labels of {container} are unknown, and permit no connection: its runtime has not reported them; restart it"
         ),
-        Ok(list) if !policy.is_active() && !record.allow.is_empty() && !is_unrestricted(&list) => format!(
-            "the label {ALLOW} of {container} {}",
-            without_effect(network)
-        ),
+        Ok(list) if !policy.is_active() && !record.allow.is_empty() && !is_unrestricted(&list) => {
+            format!(
+                "the label {ALLOW} of {container} {}",
+                without_effect(network)
+            )
+        }
         Ok(_) => return None,
     };
     let severity = if policy.is_enforced() {

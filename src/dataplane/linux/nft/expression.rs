@@ -159,7 +159,7 @@ pub(super) enum Expression {
     AddToSet(String),
     /// The same with a counter for each key.
     CountInSet(String),
-    /// One of `NFT_REJECT_*`. An ICMP error has the code "administratively prohibited".
+    /// One of `NFT_REJECT_*`. An ICMP error has the code 3: "administratively prohibited" for `ICMPX`, else "port unreachable".
     Reject(i32),
     Counter,
     /// True for this many packets per second.

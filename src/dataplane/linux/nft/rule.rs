@@ -192,6 +192,11 @@ impl Rule {
         self.then(Expression::Reject(libc::NFT_REJECT_ICMPX_UNREACH))
     }
 
+    /// `reject with icmp port-unreachable`, in a table of the family `ip`.
+    pub(in crate::linux) fn reject_port(self) -> Self {
+        self.then(Expression::Reject(libc::NFT_REJECT_ICMP_UNREACH))
+    }
+
     /// `counter`
     pub fn count(self) -> Self {
         self.then(Expression::Counter)

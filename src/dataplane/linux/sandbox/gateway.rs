@@ -3,6 +3,7 @@
 //! ```text
 //! neighbours  drops the packets that the host has routed from another port of the bridge
 //! incoming    passes a connection to a server that listens on an address of a Weft network
+//! unbound     refuses a UDP flow without a server, so that conntrack does not keep its destination
 //! outgoing    masquerades a client that has bound such an address
 //! ```
 //!
@@ -43,6 +44,8 @@ const NEIGHBOURS: Chain = Chain::filter("neighbours", Hook::Prerouting, -300);
 /// After the container's own NAT rules.
 const INCOMING: Chain = Chain::nat("incoming", Hook::Prerouting, -90);
 const OUTGOING: Chain = Chain::nat("outgoing", Hook::Postrouting, 110);
+/// After all rules of the container, and after IPVS.
+const UNBOUND: Chain = Chain::filter("unbound", Hook::Input, 1_000);
 
 /// The desired uplink of one sandbox.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,7 +54,7 @@ pub struct GatewayUplink {
     pub bridge: String,
     /// The addresses of the sandbox in the Weft networks that are not internal.
     pub addresses: BTreeSet<IpAddr>,
-    /// The smallest MTU that an option of these networks sets.
+    /// The limit for the MTU of the default routes. `None` leaves them as they are.
     pub mtu: Option<u32>,
 }
 
@@ -60,7 +63,7 @@ pub struct GatewayUplink {
 pub struct GatewayLimits {
     /// The engine runs without its proxy, so containers of the bridge do not reach each other's published ports.
     pub lacks_proxy: bool,
-    /// The kernel lacks `nft_socket`, so published ports do not reach servers on the addresses of Weft networks.
+    /// The kernel lacks `nft_socket` or `nft_reject_ipv4`, so published ports do not reach servers on the addresses of Weft networks.
     pub lacks_socket_lookup: bool,
 }
 
@@ -137,30 +140,31 @@ impl GatewayRules {
             && installed.iter().all(|(key, ())| desired.contains(key));
         let count = table.rule_count().await?;
         let variants = [
-            self.to_listening_address(),
-            self.to_first_address(),
-            Vec::new(),
+            self.with_incoming(self.to_listening_address()),
+            self.with_incoming(self.to_first_address()),
+            self.fixed().to_vec(),
         ];
-        let is_installed =
-            |incoming: &&Vec<Rule>| has_elements && count == incoming.len() + self.fixed().len();
-        if let Some(incoming) = variants.iter().find(is_installed) {
-            return Ok(!incoming.is_empty());
+        let translates = |count| count > self.fixed().len();
+        if has_elements && variants.iter().any(|rules| rules.len() == count) {
+            return Ok(translates(count));
         }
         let mut outcome = Ok(false);
-        for incoming in variants {
+        for rules in variants {
             let mut transaction = table.transaction();
             transaction
                 .reset_table()
                 .add_set(&addresses())
                 .add_elements(&addresses(), desired.clone());
-            for (chain, rule) in self.fixed() {
-                transaction.add_chain(&chain).add_rule(&chain, rule);
+            for chain in [NEIGHBOURS, INCOMING, UNBOUND, OUTGOING] {
+                transaction.add_chain(&chain);
             }
-            transaction.add_chain(&INCOMING);
-            for rule in &incoming {
-                transaction.add_rule(&INCOMING, rule.clone());
+            for (chain, rule) in rules {
+                transaction.add_rule(&chain, rule);
             }
-            outcome = transaction.commit().await.map(|()| !incoming.is_empty());
+            outcome = transaction
+                .commit()
+                .await
+                .map(|()| translates(transaction.rule_count()));
             if outcome.is_ok() {
                 break;
             }
@@ -196,8 +200,7 @@ impl GatewayRules {
     /// there, and restore the destination.
     fn to_listening_address(&self) -> Vec<Rule> {
         let outer = || constant(self.outer.addr());
-        let mut rules = self.unchanged();
-        rules.extend(self.own.iter().map(|own| {
+        let mut rules = Vec::from_iter(self.own.iter().map(|own| {
             let is_bound = Rule::new()
                 .set_destination(constant(*own))
                 .if_for_socket(false);
@@ -207,23 +210,36 @@ impl GatewayRules {
         rules
     }
 
-    /// For a user namespace, in which rules cannot change headers. A UDP flow would keep a wrong guess after its server has started.
+    /// For a user namespace, in which rules cannot change headers.
     fn to_first_address(&self) -> Vec<Rule> {
-        let tcp = Rule::new().if_equal(operand::protocol(), Protocol::TCP);
-        let mut rules = self.unchanged();
-        rules.extend(self.own.first().map(|own| tcp.dnat(constant(*own))));
-        rules
+        Vec::from_iter(self.own.first().map(|own| Rule::new().dnat(constant(*own))))
     }
 
-    /// Accepts the connections that need no translation.
-    fn unchanged(&self) -> Vec<Rule> {
-        let rules = [
+    /// Returns all rules, with these translations for the connections that have no socket at the address of the uplink.
+    fn with_incoming(&self, translations: Vec<Rule>) -> Vec<(Chain, Rule)> {
+        let unchanged = [
             Rule::new().if_not_equal(operand::input_interface(), self.interface),
             Rule::new().if_not_equal(destination(), self.outer.addr()),
+            Rule::new()
+                .if_not_equal(operand::protocol(), Protocol::TCP)
+                .if_not_equal(operand::protocol(), Protocol::UDP),
             Rule::new().if_for_socket(false),
             Rule::new().if_for_socket(true),
         ];
-        rules.map(Rule::accept).into()
+        let new_flow = Rule::new()
+            .if_new_connection()
+            .if_equal(operand::protocol(), Protocol::UDP)
+            .if_in(destination().and(operand::input_interface()), &addresses());
+        let unbound = [
+            new_flow.clone().if_for_socket(false).accept(),
+            new_flow.clone().if_for_socket(true).accept(),
+            new_flow.reject_port(),
+        ];
+        let mut rules = self.fixed().to_vec();
+        rules.extend(unchanged.map(|rule| (INCOMING, rule.accept())));
+        rules.extend(translations.into_iter().map(|rule| (INCOMING, rule)));
+        rules.extend(unbound.map(|rule| (UNBOUND, rule)));
+        rules
     }
 }
 

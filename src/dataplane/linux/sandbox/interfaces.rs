@@ -124,6 +124,11 @@ impl HostPort {
                 .is_some_and(|name| !DEFAULT_BRIDGES.contains(&name))
     }
 
+    /// Returns whether it is in the default bridge of a Docker engine that runs without its proxy.
+    pub fn lacks_proxy(&self) -> bool {
+        self.link.has_hairpin_mode && self.bridge() == Some("docker0")
+    }
+
     /// Returns `None` if it was deleted, or belongs to another kind of switch.
     async fn read(host: &Netlink, index: u32) -> io::Result<Option<Self>> {
         let Some(link) = link::find_index(host, index)

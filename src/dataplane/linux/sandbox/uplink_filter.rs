@@ -47,7 +47,7 @@ enum UplinkElement {
     Port(String),
     /// An address, and the interface of the host that leads to it.
     Closed(IpAddr, String),
-    /// The same for a bridge that the user has created. With `br_netfilter`, its frames also pass the IP layer.
+    /// The same for a bridge that the user has created. It is closed only for other bridges, because it may publish ports without NAT.
     Shared(IpAddr, String),
 }
 
@@ -187,17 +187,25 @@ impl<A: Address + Copy> UplinkSets<A> {
         edit.apply(&self.shared, shared).await
     }
 
-    fn rules(&self) -> [Rule; 3] {
-        let refused = Rule::new()
-            .if_in(destination().and(output_interface()), &self.closed)
+    fn rules(&self) -> Vec<Rule> {
+        let to = |set| Rule::new().if_in(destination().and(output_interface()), set);
+        // With `br_netfilter`, the frames within a bridge also pass this chain.
+        let from_other_bridge = to(&self.shared)
+            .if_equal(
+                operand::input_interface_kind(),
+                InterfaceName::new("bridge"),
+            )
             .if_not_in(destination().and(input_interface()), &self.shared);
-        // An invalid packet has no direction. It may belong to a permitted connection, which a reset would end.
-        let of_client = refused.clone().if_reply(false);
-        [
-            of_client.clone().count().reset_tcp(),
-            of_client.prohibit(),
-            refused.drop(),
-        ]
+        let rules = [to(&self.closed), from_other_bridge].map(|refused| {
+            // An invalid packet has no direction. It may belong to a permitted connection, which a reset would end.
+            let of_client = refused.clone().if_reply(false);
+            [
+                of_client.clone().count().reset_tcp(),
+                of_client.prohibit(),
+                refused.drop(),
+            ]
+        });
+        rules.concat()
     }
 }
 
@@ -210,15 +218,19 @@ fn elements(interface: &SandboxInterface) -> Vec<UplinkElement> {
         return Vec::new();
     };
     let link = port.bridge().unwrap_or(&port.link.name);
-    let addresses = || interface.addresses.iter().map(|address| address.0.addr());
-    let mut all =
-        Vec::from_iter(addresses().map(|address| UplinkElement::Closed(address, link.to_owned())));
+    let addresses = interface.addresses.iter().map(|address| address.0.addr());
     if port.is_shared() {
-        all.extend(addresses().map(|address| UplinkElement::Shared(address, link.to_owned())));
-    } else if port.bridge.is_some() {
-        all.push(UplinkElement::Port(port.link.name.clone()));
+        return addresses
+            .map(|address| UplinkElement::Shared(address, link.to_owned()))
+            .collect();
     }
-    all
+    let in_bridge = port
+        .bridge()
+        .map(|_| UplinkElement::Port(port.link.name.clone()));
+    addresses
+        .map(|address| UplinkElement::Closed(address, link.to_owned()))
+        .chain(in_bridge)
+        .collect()
 }
 
 async fn edit_sets(
@@ -257,7 +269,7 @@ fn rules(table: &Table) -> Vec<Rule> {
         Rule::new().if_related(),
     ];
     [
-        permitted.map(Rule::accept),
+        permitted.map(Rule::accept).to_vec(),
         UplinkSets::<Ipv4Addr>::new().rules(),
         UplinkSets::<Ipv6Addr>::new().rules(),
     ]

@@ -63,8 +63,13 @@ impl EngineFollower {
         let bridge = listed
             .and_then(EngineNetwork::bridge_interface)
             .unwrap_or_else(|| GATEWAY_BRIDGE.to_owned());
-        let uplink = desired(&self.controller, bridge, &endpoints).await?;
-        let limits = match self.uplinks.gateways.get(id) {
+        let mut uplink = desired(&self.controller, bridge, &endpoints).await?;
+        let last = self.uplinks.gateways.get(id);
+        if last.is_some_and(|last| last.uplink.mtu.is_some()) {
+            // The routes get the MTU of their link again.
+            uplink.mtu.get_or_insert(u32::MAX);
+        }
+        let limits = match last {
             Some(last)
                 if last.endpoints == endpoints
                     && last.uplink == uplink
@@ -95,7 +100,7 @@ impl EngineFollower {
             ),
             (
                 limits.lacks_socket_lookup,
-                "ports from --publish reach only servers that listen on all addresses, because the kernel lacks the module nft_socket; install it, and restart the containers",
+                "ports from --publish reach only servers that listen on all addresses, because the kernel lacks the module nft_socket or nft_reject_ipv4; install it, and restart the containers",
             ),
         ];
         let warnings = warnings
