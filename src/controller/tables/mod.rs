@@ -1,5 +1,6 @@
 //! Tables: reading, and entries that users write.
 
+mod commit_delay;
 mod expiry;
 pub(super) mod request;
 mod writer;

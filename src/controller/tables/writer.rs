@@ -25,7 +25,10 @@ use weft_core::{
 use weft_store::{EntryLifetime, EntryWrite, StoredValue};
 use weft_transport::Handle;
 
-use super::request::{BATCH_BYTES_MAX, BATCH_MAX, PutOptions, TableOperation};
+use super::{
+    commit_delay::CommitDelay,
+    request::{BATCH_BYTES_MAX, BATCH_MAX, PutOptions, TableOperation},
+};
 use crate::{
     Context, ControllerError, Dependencies, Endpoints, ServiceError,
     context::{
@@ -48,6 +51,7 @@ pub(super) struct TableWriter {
     driver_tables: watch::Receiver<BTreeMap<NetworkId, Vec<TableName>>>,
     queues: Mutex<BTreeMap<NetworkId, VecDeque<QueuedWrite>>>,
     capacity: Arc<Semaphore>,
+    delay: CommitDelay,
 }
 
 struct QueuedWrite {
@@ -84,6 +88,7 @@ impl TableWriter {
             driver_tables,
             queues: Mutex::default(),
             capacity: Arc::new(Semaphore::new(QUEUED_MAX)),
+            delay: CommitDelay::default(),
         })
     }
 
@@ -106,6 +111,7 @@ impl TableWriter {
                 operation,
                 reply,
             });
+            this.delay.handle_request();
             loop {
                 tokio::select! {
                     biased;
@@ -118,6 +124,8 @@ impl TableWriter {
     }
 
     async fn commit_next_group(&self, network: NetworkId) {
+        let queued = || self.queues().get(&network).map_or(0, VecDeque::len);
+        self.delay.wait(network, queued).await;
         let group = self.take_group(network);
         // After a limit or an error of the disk, each request gets its own result.
         let results = if group.len() > 1 {
@@ -125,6 +133,7 @@ impl TableWriter {
         } else {
             None
         };
+        self.delay.handle_commit(network, group.len() + queued());
         let mut results = results.into_iter().flatten();
         for request in group {
             let result = match results.next() {
