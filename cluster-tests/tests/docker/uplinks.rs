@@ -292,9 +292,28 @@ async fn uplink_serves_the_own_addresses_and_has_the_mtu() -> anyhow::Result<()>
     host.restart_engine_with(&settings).await?;
     start(host, "site", "--network app -p 8080:80").await?;
     until_status(host, "userland-proxy").await?;
-    start(host, "db", "--network back").await?;
-    docker(host, "network connect bridge db").await?;
-    until_status(host, "network back cuts off db").await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn neighbours_reach_published_ports_without_the_proxy() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    let settings = json!({"userland-proxy": false});
+    engines.host(0).restart_engine_with(&settings).await?;
+    engines.start_weft().await?;
+    let host = engines.host(0);
+    let public: IpAddr = host.address().parse()?;
+    create_network(host, "app", "-o weft.policy=enforce").await?;
+    let db = start(host, "db", "--network bridge -p 8080:80").await?;
+    let stranger = start(host, "stranger", "--network bridge -p 8081:80").await?;
+
+    docker(host, "network connect app db").await?;
+    until_tables(host, 2).await?;
+
+    until_page(&db, SocketAddr::new(public, 8081)).await?;
+    until_page(&stranger, SocketAddr::new(public, 8080)).await?;
+    ensure_access(&[(&stranger, &db, &[])]).await?;
     engines.end()
 }
 

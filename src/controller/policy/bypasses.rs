@@ -47,8 +47,6 @@ enum Bypass {
     SharedBridge(String),
     /// A default bridge during an audit.
     UnrecordedBridge(String),
-    /// Docker's default bridge, if published ports need direct traffic between its containers.
-    BridgeWithoutProxy,
     WeakerNetwork(Name),
     UnfilteredInterface(String),
     UnreadableSandbox(String),
@@ -154,9 +152,6 @@ impl PolicyBypasses {
                 names.get(bridge).map_or(bridge, String::as_str),
             )));
         }
-        if port.lacks_proxy() {
-            return Some(Bypass::BridgeWithoutProxy);
-        }
         (!policy.is_enforced() && !port.is_isolated())
             .then(|| Bypass::UnrecordedBridge(bridge.to_owned()))
     }
@@ -164,7 +159,7 @@ impl PolicyBypasses {
 
 impl Bypass {
     fn is_closed_by_enforce(&self) -> bool {
-        matches!(self, Self::UnrecordedBridge(_) | Self::BridgeWithoutProxy)
+        matches!(self, Self::UnrecordedBridge(_))
     }
 
     fn fault(&self, network: &NetworkRecord, containers: &BTreeSet<Name>) -> NodeFault {
@@ -183,10 +178,6 @@ impl Bypass {
             Self::UnrecordedBridge(bridge) => (
                 format!("the audit of network {name} does not record the connections of {names} in the bridge {bridge}"),
                 "enforce will close that bridge, so let their peers use the Weft network or a published port".to_owned(),
-            ),
-            Self::BridgeWithoutProxy => (
-                format!("with enforce, network {name} cuts off {names} from the other containers of the bridge docker0, also at published ports, because Docker has the setting userland-proxy: false"),
-                "remove that setting from daemon.json, or connect them only to Weft networks".to_owned(),
             ),
             Self::WeakerNetwork(other) => (
                 format!("the policy of network {name} does not apply in network {other}, where other containers can reach {names}"),

@@ -59,6 +59,8 @@ pub struct SandboxInterface {
 pub struct HostPort {
     pub(super) link: KernelLink,
     pub(super) bridge: Option<KernelLink>,
+    /// The host's addresses in the bridge, if that is the default bridge of a Docker engine without its proxy.
+    pub(super) hairpin_gateways: Vec<Prefix>,
 }
 
 /// The links of the host that have changed.
@@ -124,11 +126,6 @@ impl HostPort {
                 .is_some_and(|name| !DEFAULT_BRIDGES.contains(&name))
     }
 
-    /// Returns whether it is in the default bridge of a Docker engine that runs without its proxy.
-    pub fn lacks_proxy(&self) -> bool {
-        self.link.has_hairpin_mode && self.bridge() == Some("docker0")
-    }
-
     /// Returns `None` if it was deleted, or belongs to another kind of switch.
     async fn read(host: &Netlink, index: u32) -> io::Result<Option<Self>> {
         let Some(link) = link::find_index(host, index)
@@ -146,7 +143,20 @@ impl HostPort {
         let can_filter = bridge
             .as_ref()
             .is_none_or(|bridge| bridge.kind == Some(InfoKind::Bridge));
-        Ok(can_filter.then_some(Self { link, bridge }))
+        let mut hairpin_gateways = Vec::new();
+        if link.has_hairpin_mode
+            && bridge
+                .as_ref()
+                .is_some_and(|bridge| bridge.name == "docker0")
+        {
+            let of_host = address::list(host).await.map_err(io::Error::other)?;
+            hairpin_gateways.extend(address::of(link.bridge, &of_host));
+        }
+        Ok(can_filter.then_some(Self {
+            link,
+            bridge,
+            hairpin_gateways,
+        }))
     }
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! bridge  forward   a default bridge forwards no frame of a neighbour to such a container
 //! inet    forward   the host routes only replies and published ports to it
+//! inet    hairpin   masquerades the connections to published ports between it and its neighbours, if Docker has no proxy
 //! ```
 //!
 //! A filter in the container would not work: the host masquerades the containers of other bridges with the address of the gateway.
@@ -14,6 +15,7 @@ use std::{
     sync::Arc,
 };
 
+use ipnet::IpNet;
 use nix::libc;
 use tokio::{sync::Notify, task::JoinSet};
 
@@ -24,7 +26,7 @@ use crate::{
         kernel::namespace,
         nft::{
             Address, Chain, Edit, Hook, InterfaceName, Rule, Set, Table, TableFamily,
-            operand::{self, destination, input_interface, output_interface},
+            operand::{self, destination, input_interface, output_interface, source},
             typed,
         },
     },
@@ -33,6 +35,8 @@ use crate::{
 const TABLE: &str = "weft-uplinks";
 /// In the bridge, this is before `br_netfilter` changes the type of a packet.
 const FORWARD: Chain = Chain::filter("forward", Hook::Forward, -200);
+/// After the NAT rules of the engine.
+const HAIRPIN: Chain = Chain::nat("hairpin", Hook::Postrouting, 110);
 
 /// The two tables. They exist only while they protect an interface, and stay when the daemon ends.
 pub struct UplinkFilter {
@@ -49,6 +53,8 @@ enum UplinkElement {
     Closed(IpAddr, String),
     /// The same for a bridge that the user has created. It is closed only for other bridges, because it may publish ports without NAT.
     Shared(IpAddr, String),
+    /// A subnet in which the engine translates only the destination of connections to published ports.
+    Hairpin(IpNet),
 }
 
 /// The sets of one address family.
@@ -90,7 +96,10 @@ impl UplinkFilter {
         match self.installed.take() {
             Some(before) if before == desired => {}
             _ if desired.is_empty() => self.remove().await?,
-            Some(before) if !before.is_empty() && self.change(&before, &desired).await.is_ok() => {}
+            Some(before)
+                if !before.is_empty()
+                    && hairpins(&before) == hairpins(&desired)
+                    && self.change(&before, &desired).await.is_ok() => {}
             _ => self.install(&desired).await?,
         }
         self.installed = Some(desired);
@@ -112,7 +121,7 @@ impl UplinkFilter {
             let expected = if installed.is_empty() {
                 0
             } else {
-                rules(table).len()
+                rules(table).len() + hairpin_rules(table, installed).len()
             };
             differences += table.rule_count().await?.abs_diff(expected);
             edit_sets(table, Edit::Compare(table, &mut differences), installed).await?;
@@ -137,6 +146,13 @@ impl UplinkFilter {
             transaction.add_chain(&FORWARD);
             for rule in rules(table) {
                 transaction.add_rule(&FORWARD, rule);
+            }
+            let masquerades = hairpin_rules(table, elements);
+            if !masquerades.is_empty() {
+                transaction.add_chain(&HAIRPIN);
+            }
+            for rule in masquerades {
+                transaction.add_rule(&HAIRPIN, rule);
             }
             transaction.commit().await?;
         }
@@ -180,7 +196,7 @@ impl<A: Address + Copy> UplinkSets<A> {
             match element {
                 UplinkElement::Closed(address, link) => closed.extend(entry(*address, link)),
                 UplinkElement::Shared(address, link) => shared.extend(entry(*address, link)),
-                UplinkElement::Port(_) => {}
+                UplinkElement::Port(_) | UplinkElement::Hairpin(_) => {}
             }
         }
         edit.apply(&self.closed, closed).await?;
@@ -207,6 +223,21 @@ impl<A: Address + Copy> UplinkSets<A> {
         });
         rules.concat()
     }
+
+    /// Lets the server reply to the host. The bridge would drop a direct reply, or its ARP exchange.
+    fn masquerades(&self, network: A, mask: A) -> Vec<Rule> {
+        let published = Rule::new()
+            .if_destination_was_translated()
+            .if_equal(source().masked(mask), network)
+            .if_equal(destination().masked(mask), network);
+        let rules = [source::<A>(), destination::<A>()].map(|end| {
+            published
+                .clone()
+                .if_in(end.and(output_interface()), &self.closed)
+                .masquerade()
+        });
+        rules.into()
+    }
 }
 
 fn ports() -> Set<InterfaceName> {
@@ -224,12 +255,14 @@ fn elements(interface: &SandboxInterface) -> Vec<UplinkElement> {
             .map(|address| UplinkElement::Shared(address, link.to_owned()))
             .collect();
     }
+    let gateways = port.hairpin_gateways.iter();
     let in_bridge = port
         .bridge()
         .map(|_| UplinkElement::Port(port.link.name.clone()));
     addresses
         .map(|address| UplinkElement::Closed(address, link.to_owned()))
         .chain(in_bridge)
+        .chain(gateways.map(|gateway| UplinkElement::Hairpin(gateway.0.trunc())))
         .collect()
 }
 
@@ -253,6 +286,27 @@ async fn edit_sets(
         }
     }
     edit.apply(&ports(), names).await
+}
+
+fn hairpins(elements: &BTreeSet<UplinkElement>) -> Vec<IpNet> {
+    let subnets = elements.iter().filter_map(|element| match element {
+        UplinkElement::Hairpin(subnet) => Some(*subnet),
+        UplinkElement::Port(_) | UplinkElement::Closed(..) | UplinkElement::Shared(..) => None,
+    });
+    subnets.collect()
+}
+
+fn hairpin_rules(table: &Table, elements: &BTreeSet<UplinkElement>) -> Vec<Rule> {
+    if table.family == TableFamily::Bridge {
+        return Vec::new();
+    }
+    let rules = hairpins(elements)
+        .into_iter()
+        .flat_map(|subnet| match subnet {
+            IpNet::V4(subnet) => UplinkSets::new().masquerades(subnet.network(), subnet.netmask()),
+            IpNet::V6(subnet) => UplinkSets::new().masquerades(subnet.network(), subnet.netmask()),
+        });
+    rules.collect()
 }
 
 fn rules(table: &Table) -> Vec<Rule> {
