@@ -393,9 +393,7 @@ async fn follow_health(
         network: network.clone(),
         endpoint: endpoint.id,
         container: container.container_id.clone(),
-        name: container.container_name.clone(),
         aliases: aliases(container),
-        has_policy: any_active(record),
         unapplied_options: unapplied_options(&added, described.is_internal()),
     };
     if podman_health::start(&followed).is_err() {

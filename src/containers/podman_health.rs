@@ -1,13 +1,12 @@
-//! Reports the labels, the health and new names of a Podman container, which its network plugins do not receive.
+//! Reports the labels, the health and the storage of a Podman container, which its network plugins do not receive.
 //!
 //! Podman has no daemon to ask, and shows a container only after its plugins have ended. So the plugin starts this process, with
-//! Podman's environment. It ends after one inspection, unless the container has a health check or labels of Weft, or starts in a
-//! network with a policy.
+//! Podman's environment. It ends after one inspection, unless the container has a health check or labels of Weft.
 
 use std::{
     io::{self, Write},
     os::unix::process::CommandExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
 };
@@ -23,10 +22,11 @@ use weft_api::{
     client::{Client, ClientError},
     http::{Exit, services::UpdateEndpoint},
 };
+use weft_controller::PodmanReport;
 use weft_core::{
     keys::is_of_weft,
-    model::{ContainerLabels, DnsName, EndpointId, Name},
-    services::labels::mark_stateful,
+    model::{ContainerLabels, DnsName, EndpointId},
+    services::labels::{PROPERTIES, SERVICE, compose_service, mark_stateful},
 };
 use weft_transport::clock::wall;
 
@@ -39,7 +39,7 @@ use super::{
 pub const ARGUMENT: &str = "--internal-podman-health";
 /// Number of attempts to report a state while the daemon is away, and their interval. Then the next result of the check is awaited.
 const RETRY: (usize, Duration) = (30, Duration::from_secs(1));
-/// Interval of inspections while Podman logs no events, or the endpoint lacks the new name.
+/// Interval of inspections while Podman logs no events.
 const INSPECT_EVERY: Duration = Duration::from_secs(2);
 
 /// A container and its endpoint.
@@ -49,10 +49,8 @@ pub(super) struct FollowedContainer {
     pub(super) network: String,
     pub(super) endpoint: EndpointId,
     pub(super) container: String,
-    /// Its name at the start.
-    pub(super) name: String,
+    /// The names that stay after a rename.
     pub(super) aliases: Vec<DnsName>,
-    pub(super) has_policy: bool,
     /// The names of the options of Podman's network that Weft does not apply.
     pub(super) unapplied_options: Vec<String>,
 }
@@ -95,30 +93,19 @@ impl FollowedContainer {
             .flat_map(|ports| ports.keys());
         // Podman's configuration can turn off these events, or all.
         let mut lacks_health_events = has_check(&inspected);
-        let reports_health = has_check(&inspected) || labels.keys().any(|key| is_of_weft(key));
+        let is_followed = has_check(&inspected) || labels.keys().any(|key| is_of_weft(key));
         if Vec::deserialize(&inspected["Mounts"]).is_ok_and(|mounts| has_state(&mounts)) {
             mark_stateful(&mut labels);
         }
+        let mut unsent = self.describe(&inspected, &labels);
         let mut update = UpdateEndpoint {
             labels: Some(with_exposed_port(labels, exposed)),
             healthy: Some(is_ready(&inspected)),
             draining: None,
         };
         let sandbox = inspected["NetworkSettings"]["SandboxKey"].clone();
-        // The endpoint of a pod has the name of the pod.
-        let has_own_name = inspected["IsInfra"].as_bool() != Some(true);
-        let name_in = |shown: &Value| {
-            shown["Name"]
-                .as_str()
-                .filter(|_| has_own_name)
-                .map(str::to_owned)
-        };
-        let mut name = name_in(&inspected);
-        // `None` after an incomplete rename.
-        let mut applied_name = name.as_ref().map(|_| self.name.clone());
-        let is_followed = reports_health || (self.has_policy && name.is_some());
         drop(inspected);
-        if !self.report(&update).await || !is_followed {
+        if !self.report(&mut unsent, &update).await || !is_followed {
             return Ok(());
         }
         let since = format!("--since={}.{:03}", begun / 1_000, begun % 1_000);
@@ -138,7 +125,7 @@ impl FollowedContainer {
                     has_events = line.is_some();
                     serde_json::from_str(&line.unwrap_or_default()).unwrap_or_default()
                 }
-                _ = inspections.tick(), if !has_events || lacks_health_events || name != applied_name => Value::Null,
+                _ = inspections.tick(), if !has_events || lacks_health_events => Value::Null,
             };
             update.healthy = Some(match event["Status"].as_str() {
                 Some("died" | "cleanup" | "remove") => return Ok(()),
@@ -150,51 +137,43 @@ impl FollowedContainer {
                         .any(|field| event[field] == "healthy")
                 }
                 Some("pause") => false,
-                Some("rename") => {
-                    name = name_in(&event).or(name);
-                    update.healthy == Some(true)
-                }
                 Some("unpause") | None => {
                     let now = self.inspect().await;
                     if !now.is_null() && now["NetworkSettings"]["SandboxKey"] != sandbox {
                         return Ok(());
                     }
-                    name = name_in(&now).or(name);
                     !now.is_null() && is_ready(&now)
                 }
                 Some(_) => continue,
             });
-            if !reports_health {
-                // It only checks that the endpoint exists, so labels from `weft endpoint label` stay.
-                update = UpdateEndpoint::default();
-            }
-            let new_name = name.as_ref().filter(|_| name != applied_name);
-            let is_renamed = match new_name {
-                Some(new_name) => self.rename(new_name).await,
-                None => false,
-            };
-            if !self.report(&update).await {
+            if !self.report(&mut unsent, &update).await {
                 return Ok(());
-            }
-            if let Some(new_name) = new_name {
-                // A service that is named after the container has kept the former name as an alias until that report.
-                let is_complete = is_renamed && self.rename(new_name).await;
-                applied_name = is_complete.then(|| new_name.clone());
             }
         }
     }
 
-    /// Returns `false` if the request must be repeated: it has failed, or another endpoint still has the name.
-    async fn rename(&self, name: &str) -> bool {
-        let own = DnsName::new(name).ok();
-        let fits_record = own.is_some() && Name::new(name).is_ok();
-        let names = Vec::from_iter(own.into_iter().chain(self.aliases.iter().cloned()));
-        let client = Client::new(&self.socket);
-        let endpoint = self.endpoint.to_string();
-        let renamed = client
-            .endpoint_rename(&self.network, &endpoint, &names)
-            .await;
-        renamed.is_ok_and(|renamed| !fits_record || renamed.name.as_str() == name)
+    /// Returns what the daemon needs to follow renames; `None` if Podman does not show the storage.
+    fn describe(&self, inspected: &Value, labels: &ContainerLabels) -> Option<PodmanReport> {
+        // The paths begin with `DIRECTORY/ID/userdata`.
+        let own = Path::new(&self.container).join("userdata");
+        let directory = |field: &str| {
+            let path = Path::new(inspected[field].as_str()?);
+            let data = path.ancestors().find(|path| path.ends_with(&own))?;
+            Some(data.parent()?.parent()?.to_owned())
+        };
+        let mut directories = vec![directory("StaticDir")?];
+        // A transient store has its list in the run root. Options can move some of these files.
+        let in_run_root = ["HostnamePath", "PidFile", "ConmonPidFile"];
+        directories.extend(in_run_root.into_iter().find_map(directory));
+        let has_label = |key: &str| labels.keys().any(|label| label.eq_ignore_ascii_case(key));
+        Some(PodmanReport {
+            container: self.container.clone(),
+            directories,
+            aliases: self.aliases.clone(),
+            is_pod: inspected["IsInfra"].as_bool() == Some(true),
+            is_of_compose: compose_service(labels).is_some(),
+            has_unnamed_service: !has_label(SERVICE) && PROPERTIES.into_iter().any(has_label),
+        })
     }
 
     /// Returns null if Podman does not show the container.
@@ -206,22 +185,35 @@ impl FollowedContainer {
     }
 
     /// Returns `false` if the endpoint does not exist, or the daemon is of an older release.
-    async fn report(&self, update: &UpdateEndpoint) -> bool {
+    async fn report(&self, unsent: &mut Option<PodmanReport>, update: &UpdateEndpoint) -> bool {
         let (client, endpoint) = (Client::new(&self.socket), self.endpoint.to_string());
         for _ in 0..RETRY.0 {
+            if let Some(report) = unsent.as_ref() {
+                let sent = client
+                    .endpoint_report_podman(&self.network, &endpoint, report)
+                    .await;
+                // A daemon of 0.4.0 refuses it, and still needs the labels.
+                if sent.is_err_and(|error| !is_final(&error)) {
+                    sleep(RETRY.1).await;
+                    continue;
+                }
+                *unsent = None;
+            }
             match client
                 .endpoint_update(&self.network, &endpoint, update)
                 .await
             {
                 Ok(_) => break,
-                Err(ClientError::Refused(it)) if it.code.exit() != Exit::Unavailable => {
-                    return false;
-                }
+                Err(error) if is_final(&error) => return false,
                 Err(_) => sleep(RETRY.1).await,
             }
         }
         true
     }
+}
+
+fn is_final(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(failure) if failure.code.exit() != Exit::Unavailable)
 }
 
 fn has_check(container: &Value) -> bool {

@@ -92,6 +92,8 @@ pub use diagnosis::{
 pub use endpoints::ignored::IgnoredInput;
 pub use endpoints::inspect::{EndpointDetailView, EntryDetail};
 pub use endpoints::names::EndpointNames;
+#[doc(hidden)]
+pub use endpoints::podman::PodmanReport;
 pub use endpoints::properties::UpdateEndpoint;
 pub use error::{ControllerError, OwnerNode, ServiceError};
 pub use members::MemberWithHistory;

@@ -88,6 +88,7 @@ impl Controller {
                 .boxed(),
             self.attachments.clone().sweep().boxed(),
             self.endpoints.clone().follow_lost_paths().boxed(),
+            self.endpoints.clone().follow_podman_names().boxed(),
             self.services.balancers.as_ref().clone().run().boxed(),
             self.services.hosts.clone().run().boxed(),
             self.services.hosts.ports.clone().run().boxed(),

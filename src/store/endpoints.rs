@@ -10,7 +10,7 @@ use redb::TableDefinition;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
-    Store, StoreError, StoredEndpoint, container_engine, entries, intent,
+    Store, StoreError, StoredEndpoint, container_engine, entries, intent, podman_endpoints,
     write_times::{ENDPOINT_TIMES, WriteTimes},
 };
 use crate::core::{
@@ -218,6 +218,7 @@ impl Store {
             transaction.open_table(ENDPOINTS)?.remove(id.0)?;
             transaction.open_table(ENDPOINT_TIMES)?.remove(id.0)?;
             entries::remove_of_endpoint(transaction, id)?;
+            podman_endpoints::remove(transaction, id)?;
             container_engine::forget_sandbox(transaction, id)
         });
         self.endpoint_index
@@ -236,6 +237,7 @@ impl Store {
                 .open_table(ENDPOINT_TIMES)?
                 .remove(record.id.0)?;
             entries::remove_of_endpoint(transaction, record.id)?;
+            podman_endpoints::remove(transaction, record.id)?;
             container_engine::forget_sandbox(transaction, record.id)?;
             container_engine::remember_former(transaction, record, now)
         });

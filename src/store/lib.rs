@@ -18,6 +18,7 @@ mod host_memberships;
 mod intent;
 mod medium;
 mod own_label_keys;
+mod podman_endpoints;
 mod policies;
 mod record;
 mod used_ports;
@@ -386,6 +387,7 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     intent::create_tables(transaction)?;
     containers::create_table(transaction)?;
     own_label_keys::create_table(transaction)?;
+    podman_endpoints::open_table(transaction)?;
     policies::create_table(transaction)?;
     decisions::create_tables(transaction)?;
     container_engine::create_tables(transaction)

@@ -71,12 +71,13 @@ pub(super) fn open_tables(transaction: &WriteTransaction) -> Result<(), StorageF
     remove_orphans(transaction, ENDPOINT_TIMES, ENDPOINTS)
 }
 
-fn remove_orphans<K: redb::Key + 'static>(
+/// Removes the rows whose key has no record.
+pub(super) fn remove_orphans<K: redb::Key + 'static>(
     transaction: &WriteTransaction,
-    times: TableDefinition<'_, K, &'static [u8]>,
+    rows: TableDefinition<'_, K, &'static [u8]>,
     records: TableDefinition<'_, K, &'static [u8]>,
 ) -> Result<(), StorageFault> {
     let records = transaction.open_table(records)?;
-    let mut times = transaction.open_table(times)?;
-    Ok(times.retain(|key, _| !matches!(records.get(key), Ok(None)))?)
+    let mut rows = transaction.open_table(rows)?;
+    Ok(rows.retain(|key, _| !matches!(records.get(key), Ok(None)))?)
 }

@@ -50,6 +50,55 @@ mod podman {
         engines.end()
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs root, Docker and Podman"]
+    async fn containers_that_are_older_than_the_policy_follow_renames() -> anyhow::Result<()> {
+        let mut engines = Engines::start(WEFT, 1).await?;
+        engines.start_weft().await?;
+        let host = engines.host(0);
+        host.install_podman().await?;
+        let run = "sed -i '/^events_logger/s/file/none/' /etc/containers/containers.conf
+            for name in app back; do podman network create --driver weft $name; done
+            podman run --detach --network app --name db --label weft.allow=web:80 box httpd -f -h /www
+            podman run --detach --network app --name web --label weft.ports=80 box sleep 900
+            podman run --detach --rm --network app --network back --name next box sleep 900";
+        host.podman(run, "").await?;
+        let enforce = [
+            "network",
+            "update",
+            "app",
+            "--option",
+            "weft.policy=enforce",
+        ];
+        host.weft(&enforce).await?.done()?;
+        until_answer(host, "next", "refused").await?;
+
+        let swap = "podman rename web old; podman rename next web; podman rename old next";
+        for name_in_back in ["web", "next"] {
+            host.podman(swap, "").await?;
+
+            until_answer(host, "web", "hello from web").await?;
+            until_answer(host, "next", "refused").await?;
+            until("the open network has the new name", async || {
+                let all = host.client().network("back").await?.endpoints;
+                let has_name = all
+                    .iter()
+                    .any(|endpoint| endpoint.name.as_str() == name_in_back);
+                Ok(Observation::when(has_name, || format!("{all:?}")))
+            })
+            .await?;
+        }
+        let status = host.weft(&["status"]).await?.stdout;
+        ensure!(!status.contains("podman rename"), "{status}");
+
+        let list = "containers/vfs-containers/volatile-containers.json";
+        host.shell(&format!("mv {list} hidden"), &[]).await?;
+        until_status(host, "container next in network app do not follow").await?;
+        host.shell(&format!("mv hidden {list}"), &[]).await?;
+        host.podman("podman rm --all --force --time 0", "").await?;
+        engines.end()
+    }
+
     async fn until_answer(host: &EngineHost, client: &str, text: &str) -> anyhow::Result<()> {
         let request = format!("podman exec {client} wget -qO- http://db./ 2>&1 || true");
         until(&format!("{client} gets {text:?}"), async || {

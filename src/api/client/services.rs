@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::Method;
-use weft_core::model::DnsName;
+use weft_controller::PodmanReport;
 
 use super::{
     Client, ClientError, NO_BODY,
@@ -69,17 +69,17 @@ impl Client {
         .await
     }
 
-    /// Replaces the name and the aliases of an endpoint of this node.
+    /// Reports the Podman container of an endpoint of this node.
     #[doc(hidden)]
-    pub async fn endpoint_rename(
+    pub async fn endpoint_report_podman(
         &self,
         network: &str,
         endpoint: &str,
-        names: &[DnsName],
-    ) -> Result<Endpoint, ClientError> {
-        let uri = endpoint_uri(network, endpoint, "/names");
-        let body = serde_json::json!({ "names": names });
-        self.send(Method::PUT, &uri, Some(&body)).await
+        report: &PodmanReport,
+    ) -> Result<(), ClientError> {
+        let uri = endpoint_uri(network, endpoint, "/podman");
+        self.send_without_reply(Method::PUT, &uri, Some(report))
+            .await
     }
 
     /// Stops new connections to an endpoint of this node, and waits up to `wait` until it has no open ones.

@@ -1,12 +1,9 @@
 //! Routes of endpoints and their handlers.
 
 use axum::{Json, extract::State, response::NoContent};
-use schemars::JsonSchema;
-use serde::Deserialize;
 use weft_controller::{
-    ControllerError, DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint,
+    ControllerError, DrainedEndpoint, EndpointRequest, PodmanReport, SandboxRequest, UpdateEndpoint,
 };
-use weft_core::model::DnsName;
 use weft_driver::SandboxPlace;
 
 use super::{
@@ -24,14 +21,8 @@ use super::{
 const ALIASES_MAX: usize = 250;
 /// Maximum length of an interface name (`IFNAMSIZ` in Linux, without the final zero).
 const INTERFACE_MAX: usize = 15;
-
-/// `PUT /v1/networks/{network}/endpoints/{endpoint}/names`.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct RenameEndpoint {
-    /// All names. The first that no other endpoint of this node has becomes its name, and the others its aliases.
-    names: Vec<DnsName>,
-}
+/// Maximum number of directories in a [`PodmanReport`]. A report with more is refused.
+const DIRECTORIES_MAX: usize = 4;
 
 pub(super) fn routes() -> Routes {
     let all = "/networks/{network}/endpoints";
@@ -42,7 +33,7 @@ pub(super) fn routes() -> Routes {
         .post(all, endpoint_create, "Create endpoint")
         .get(&one, endpoint_inspect, "Inspect endpoint")
         .patch(&one, endpoint_update, "Update endpoint")
-        .put(&format!("{one}/names"), endpoint_rename, "Rename endpoint")
+        .put(&format!("{one}/podman"), report_podman, "Report container")
         .post(&format!("{one}/drain"), endpoint_drain, "Drain endpoint")
         .delete(&one, endpoint_remove, "Remove endpoint")
         .post(&format!("{one}/join"), endpoint_join, "Join endpoint")
@@ -186,18 +177,22 @@ async fn endpoint_update(
     api.show_endpoint(updated.await?).await
 }
 
-async fn endpoint_rename(
+async fn report_podman(
     State(api): State<Api>,
     PathParams((network, endpoint)): PathParams<(String, String)>,
-    Body(requested): Body<RenameEndpoint>,
-) -> JsonResult<Endpoint> {
-    if !(1..=ALIASES_MAX).contains(&requested.names.len()) {
-        let message = format!("an endpoint has 1 to {ALIASES_MAX} names");
+    Body(report): Body<PodmanReport>,
+) -> Result<NoContent, Failure> {
+    if report.aliases.len() > ALIASES_MAX || report.directories.len() > DIRECTORIES_MAX {
+        let message = format!(
+            "a container has at most {ALIASES_MAX} aliases and {DIRECTORIES_MAX} directories"
+        );
         return Err(Failure::new(Code::Invalid, message));
     }
     let endpoints = &api.controller.endpoints;
-    let renamed = endpoints.set_names(&network, &endpoint, requested.names);
-    api.show_endpoint(renamed.await?).await
+    endpoints
+        .report_podman(&network, &endpoint, &report)
+        .await?;
+    Ok(NoContent)
 }
 
 async fn endpoint_drain(

@@ -22,6 +22,7 @@ pub(super) const DESCRIPTIONS: &[(&str, &str)] = &[
         confirmations than `min_nodes`, the request fails with `timed_out`."),
     ("Leave endpoint", "The endpoint keeps its address. With `wait_ms`, it stays connected until all live members have \
         applied the change, or that time has passed."),
+    ("Report container", "Only for Weft's Podman plugin. Lets the endpoint follow `podman rename`."),
     ("Drain endpoint", "Stops new connections of services to the endpoint. With `wait_ms`, waits until it has no open TCP \
         connections."),
     ("Repair endpoint", "Restores the state, the MAC address, the addresses and the routes of its interface."),

@@ -96,7 +96,7 @@ fn is_abandoned(store: &Store, endpoint: EndpointId) -> Result<bool, StoreError>
 }
 
 /// Podman names a network namespace `netns-` and a UUID.
-fn is_of_podman(sandbox: &Path) -> bool {
+pub(super) fn is_of_podman(sandbox: &Path) -> bool {
     let id = sandbox
         .file_name()
         .and_then(|name| name.to_str()?.strip_prefix("netns-"));

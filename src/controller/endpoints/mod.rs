@@ -7,6 +7,7 @@ pub(super) mod ignored;
 pub(super) mod inspect;
 mod missing_addresses;
 pub(super) mod names;
+pub(super) mod podman;
 pub(super) mod properties;
 pub(super) mod publish;
 mod repair;
@@ -57,6 +58,7 @@ pub struct Endpoints {
     features: NetworkFeatures,
     lost: sandboxes::LostSandboxes,
     ignored: Arc<ignored::IgnoredInputs>,
+    podman: Arc<podman::PodmanNames>,
     _unused_keys: Arc<unused_keys::UnusedKeys>,
     _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
     _separate_volumes: Arc<separate_volumes::SeparateVolumes>,
@@ -87,6 +89,9 @@ impl Endpoints {
             host_guard: host_guard.clone(),
             features: features.clone(),
             lost: sandboxes::LostSandboxes::default(),
+            podman: context
+                .faults()
+                .register(podman::PodmanNames::new(LocalStore::new(&parts.store))),
             _separate_volumes: context
                 .faults()
                 .register(separate_volumes::SeparateVolumes {

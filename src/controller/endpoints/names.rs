@@ -9,7 +9,7 @@ use weft_core::{
 };
 use weft_store::StoredEndpoint;
 
-use crate::{ControllerError, EndpointView, Endpoints, endpoints::properties};
+use crate::{ControllerError, Endpoints, endpoints::properties};
 
 /// Number of digits of an endpoint's id in a name that is derived from it.
 const SHORT_ID: usize = 12;
@@ -42,26 +42,6 @@ impl Endpoints {
         self.context
             .run_to_completion(async move { this.rename_now(network, all).await })
             .await
-    }
-
-    /// Replaces all names of one endpoint. While another endpoint has the first name, that is only an alias.
-    #[doc(hidden)]
-    pub async fn set_names(
-        &self,
-        network: &str,
-        endpoint: &str,
-        names: Vec<DnsName>,
-    ) -> Result<EndpointView, ControllerError> {
-        let network = self.context.network(network).await?;
-        let endpoint = self.own_endpoint(&network, endpoint).await?.record.id;
-        let names = EndpointNames {
-            endpoint,
-            names,
-            is_complete: true,
-        };
-        self.rename(network.id, vec![names]).await?;
-        let stored = self.own_endpoint(&network, &endpoint.to_string()).await?;
-        Ok(self.context.view(&stored, None))
     }
 
     async fn rename_now(
