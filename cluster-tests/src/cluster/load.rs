@@ -23,7 +23,10 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::underlay::{open_in, udp_in};
+use super::{
+    DEADLINE,
+    underlay::{open_in, udp_in},
+};
 
 /// Time after which a packet or a query counts as lost. On a busy machine, it may be late without being lost.
 const LOST_AFTER: Duration = Duration::from_secs(5);
@@ -163,6 +166,25 @@ impl LoadEndpoint {
         let opened = Connection::open(self, other, Duration::from_secs(1)).await;
         let what = || format!("{} cannot reach {}", self.label, other.label);
         opened.map(drop).with_context(what)
+    }
+
+    /// Sends a megabyte to the other endpoint, and then back.
+    pub async fn transfer_megabyte(&self, other: &Self) -> anyhow::Result<()> {
+        let [mut sender, mut receiver] = Connection::open(self, other, DEADLINE).await?.tcp;
+        let sent = vec![0_u8; 1_000_000];
+        let mut received = sent.clone();
+        for (from, to) in [(self, other), (other, self)] {
+            let both = async {
+                tokio::try_join!(sender.write_all(&sent), receiver.read_exact(&mut received))
+            };
+            let what = || format!("{} cannot send a megabyte to {}", from.label, to.label);
+            timeout(DEADLINE, both)
+                .await
+                .with_context(what)?
+                .with_context(what)?;
+            std::mem::swap(&mut sender, &mut receiver);
+        }
+        Ok(())
     }
 
     /// Sends some TCP segments of full size in both directions.

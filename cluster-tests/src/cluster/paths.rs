@@ -3,7 +3,9 @@
 use anyhow::Context;
 use serde_json::Value;
 
-use super::{Cluster, Namespace, Node, Observation, Site, SiteNetwork, Underlay, until};
+use super::{
+    Cluster, Namespace, Node, Observation, PacketRule, Site, SiteNetwork, Underlay, until,
+};
 
 impl Cluster {
     /// Starts nodes with the default listen address on the first hosts of these sites. All join through the first one.
@@ -34,7 +36,7 @@ impl Cluster {
             Ok(Observation::when(!listed.is_empty(), String::new))
         })
         .await?;
-        let add = format!("node add {}", self.site(at)?.public_address());
+        let add = format!("node add {}", self.underlay()?.public_address(at));
         self[member].run_line(&add).await?.done()?;
         self[at].until_ready().await.map(drop)
     }
@@ -47,6 +49,24 @@ impl Cluster {
     /// Returns the site of a host.
     pub fn site(&self, at: usize) -> anyhow::Result<&SiteNetwork> {
         self.underlay()?.site(at).context("the host has no site")
+    }
+
+    /// Makes a host silently drop all packets from other hosts. Unlike [`SiteNetwork::block`], it leaves the rest of the site connected.
+    pub fn silence(&self, at: usize) -> anyhow::Result<PacketRule> {
+        PacketRule::dropping(self.host(at)?, "iifname { u0, u1 }")
+    }
+
+    /// Makes two hosts silently drop the packets from each other's addresses.
+    pub fn cut_pair(&self, one: usize, other: usize) -> anyhow::Result<[PacketRule; 2]> {
+        let underlay = self.underlay()?;
+        let cut = |from: usize, to: usize| {
+            let own = underlay.address(from);
+            let public = underlay.public_address(from);
+            let family = if own.is_ipv6() { "ip6" } else { "ip" };
+            let packets = format!("{family} saddr {{ {own}, {public} }}");
+            PacketRule::dropping(underlay.host(to), &packets)
+        };
+        Ok([cut(one, other)?, cut(other, one)?])
     }
 
     /// Waits until the paths of two nodes to each other begin with this text. See [`Node::path_to`].

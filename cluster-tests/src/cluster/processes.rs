@@ -23,6 +23,7 @@ use weft::{
 
 use super::{
     node::{Node, OnDisk},
+    sites::SiteNetwork,
     underlay::{Underlay, inside},
     until::{Observation, until},
 };
@@ -272,6 +273,12 @@ impl Cluster {
         }
         if let Some(underlay) = &self.underlay {
             self.nodes[at].run_on(underlay.host(at).path(), self.carries);
+            if underlay
+                .site(at)
+                .is_some_and(SiteNetwork::advertises_private_network)
+            {
+                self.nodes[at].set("WEFT_ADVERTISE", &address.to_string());
+            }
         }
         Ok(at)
     }

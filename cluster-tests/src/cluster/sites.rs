@@ -1,4 +1,4 @@
-//! Sites on a small Internet, with Linux routers that translate addresses.
+//! Sites on a small Internet, with Linux routers that translate IPv4 addresses or filter IPv6.
 //!
 //! ```text
 //! hosts ── router ── further router ── provider ── bridge ── provider ── … ── hosts
@@ -7,17 +7,21 @@
 //! Each site has a provider, so two hops lie between the routers of two sites. Providers drop packets to private addresses silently.
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::PathBuf,
     sync::atomic::{AtomicU8, Ordering},
 };
 
 use anyhow::{Context, ensure};
 
-use super::Namespace;
+use super::{Namespace, inside};
 
 /// Number of public addresses of a site. The provider has the second one, and the site begins with the third.
 const BLOCK: u8 = 16;
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
+const FORWARD_V6: &str = "sysctl -qw net.ipv6.conf.all.forwarding=1";
+/// Makes the IPv6 addresses of new interfaces usable at once.
+const NO_DAD: &str = "sysctl -qw net.ipv6.conf.default.accept_dad=0";
 
 /// How the hosts of a site are connected to the Internet.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,6 +30,19 @@ pub enum Site {
     Public,
     /// One host with a private address, to which a router translates all ports of a public one.
     Cloud,
+    /// Two such hosts in one subnet. They also reach each other's public address.
+    CloudPair,
+    /// One host with two public addresses. Its routes select the first, and other sites join at the second.
+    Floating,
+    /// Two hosts with public addresses. Their nodes advertise a private network on the interface `u1`.
+    ServerPair,
+    /// One host with only an IPv6 address.
+    PublicV6,
+    /// Hosts with only IPv6 addresses, behind a stateful firewall.
+    HomeV6 {
+        /// The number of hosts.
+        hosts: u8,
+    },
     /// Hosts behind routers that forward no port.
     Home {
         /// The routers, beginning with the one that has the public address.
@@ -55,6 +72,11 @@ impl Site {
     /// One host behind one router that chooses random ports. Its pairs with other homes need a relay.
     pub fn with_random_ports(subnet: u8) -> Self {
         Self::single(subnet, true)
+    }
+
+    /// Returns whether the site has IPv6 instead of IPv4.
+    pub fn is_v6(&self) -> bool {
+        matches!(self, Self::PublicV6 | Self::HomeV6 { .. })
     }
 
     fn single(subnet: u8, has_random_ports: bool) -> Self {
@@ -88,12 +110,17 @@ impl NatRouter {
 /// The routers of a site. Each has the interface `u0` towards the Internet, and the bridge `lan` towards the hosts.
 #[derive(Debug)]
 pub struct SiteNetwork {
+    site: Site,
+    number: u8,
     provider: Namespace,
-    routers: Vec<Namespace>,
-    /// The last byte of the first address of its block, and that of its public address.
-    block: u8,
-    public: AtomicU8,
+    /// Each router with its inner subnet at the start, beginning with the outer router.
+    routers: Vec<(Namespace, Lan)>,
+    hosts: Vec<PathBuf>,
+    address_changes: AtomicU8,
 }
+
+/// A host or a router, with its address.
+type Machine = (Namespace, IpAddr);
 
 impl SiteNetwork {
     /// Builds a site behind its provider, and returns it with its hosts. `providers` has the address of each site's provider.
@@ -102,66 +129,64 @@ impl SiteNetwork {
         number: u8,
         provider: Namespace,
         providers: &[IpAddr],
-    ) -> anyhow::Result<(Self, Vec<(Namespace, IpAddr)>)> {
-        let block = number.checked_mul(BLOCK).context("too many sites")?;
-        let mut script = format!("{FORWARD}; ip route add blackhole default");
-        for (other, address) in (0..).zip(providers).filter(|(other, _)| *other != number) {
-            let prefix = public_address(other * BLOCK);
-            script += &format!("\nip route add {prefix}/28 via {address}");
-        }
-        provider.shell(&script)?;
-        let mut lan = Lan::create(&provider, public_address(block + 1), 28)?;
-        let mut routers = Vec::new();
-        let mut count = 1;
-        match site {
-            Site::Public => {}
-            Site::Cloud => {
-                let (router, public) = lan.connect(&provider, 1)?;
-                lan = Lan::create(&router, Ipv4Addr::new(172, 31, number, 1), 24)?;
-                router.shell(&format!(
-                    "{FORWARD}
-                    nft 'table ip router {{
-                        chain source {{ type nat hook postrouting priority 100; oifname u0 snat to {public}; }}
-                        chain target {{ type nat hook prerouting priority -100; iifname u0 dnat to {}; }}
-                    }}'",
-                    lan.address(1)
-                ))?;
-                routers.push(router);
-            }
+    ) -> anyhow::Result<(Self, Vec<Machine>)> {
+        ensure!(
+            providers.len() <= 256 / usize::from(BLOCK),
+            "too many sites"
+        );
+        let mut network = Self {
+            site: site.clone(),
+            number,
+            provider,
+            routers: Vec::new(),
+            hosts: Vec::new(),
+            address_changes: AtomicU8::new(0),
+        };
+        network.configure_provider(providers)?;
+        let hosts = match site {
+            Site::Public | Site::PublicV6 => network.add_hosts(1)?,
+            Site::Cloud => network.add_cloud(1)?,
+            Site::CloudPair => network.add_cloud(2)?,
+            Site::Floating => network.add_floating()?,
+            Site::ServerPair => network.add_server_pair()?,
             Site::Home {
-                routers: kinds,
+                routers,
                 hosts,
                 subnet,
             } => {
-                count = *hosts;
-                for (level, kind) in (1..).zip(kinds) {
-                    let (router, _) = lan.connect(routers.last().unwrap_or(&provider), 1)?;
-                    kind.configure(&router)?;
-                    let gateway = if usize::from(level) == kinds.len() {
-                        Ipv4Addr::new(192, 168, *subnet, 1)
-                    } else {
-                        Ipv4Addr::new(100, 64, level, 1)
-                    };
-                    lan = Lan::create(&router, gateway, 24)?;
-                    routers.push(router);
-                }
+                network.add_nat_routers(routers, *subnet)?;
+                network.add_hosts(*hosts)?
             }
-        }
-        let gateway = routers.last().unwrap_or(&provider);
-        let hosts = (1..=count).map(|place| lan.connect(gateway, place));
-        let hosts = hosts.collect::<anyhow::Result<_>>()?;
-        let network = Self {
-            provider,
-            routers,
-            block,
-            public: AtomicU8::new(block + 2),
+            Site::HomeV6 { hosts } => {
+                network.add_firewall()?;
+                network.add_hosts(*hosts)?
+            }
         };
+        network.hosts = hosts.iter().map(|(host, _)| host.path()).collect();
         Ok((network, hosts))
     }
 
-    /// Returns the address that other sites see.
+    /// Returns the address at which other sites call the first host.
     pub fn public_address(&self) -> IpAddr {
-        public_address(self.public.load(Ordering::Relaxed)).into()
+        self.public_address_of(1)
+    }
+
+    /// Returns the address at which other sites call a host. The first one has the place 1.
+    pub(super) fn public_address_of(&self, place: u8) -> IpAddr {
+        let changes = self.address_changes.load(Ordering::Relaxed);
+        match self.site {
+            Site::Public | Site::PublicV6 | Site::Cloud | Site::CloudPair | Site::ServerPair => {
+                self.uplink().address(place)
+            }
+            Site::Floating => self.uplink().address(2),
+            Site::Home { .. } => self.uplink().address(1 + changes),
+            Site::HomeV6 { .. } => self.delegated_prefix(changes).address(place),
+        }
+    }
+
+    /// Returns whether its nodes need the setting `advertise`.
+    pub(super) fn advertises_private_network(&self) -> bool {
+        self.site == Site::ServerPair
     }
 
     /// Returns the provider's router.
@@ -169,23 +194,42 @@ impl SiteNetwork {
         &self.provider
     }
 
-    /// Gives the outer router of a home another public address.
+    /// Gives a home another public address or IPv6 prefix. As with SLAAC, the hosts keep their former IPv6 addresses as deprecated.
     pub fn change_address(&self) -> anyhow::Result<()> {
-        let last = self.public.fetch_add(1, Ordering::Relaxed) + 1;
-        ensure!(last % BLOCK < BLOCK - 1, "the site has no further address");
+        let changes = self.address_changes.fetch_add(1, Ordering::Relaxed) + 1;
+        if self.site.is_v6() {
+            return self.change_prefix(
+                self.delegated_prefix(changes - 1),
+                self.delegated_prefix(changes),
+            );
+        }
+        ensure!(2 + changes < BLOCK - 1, "the site has no further address");
         self.outer_router()?.shell(&format!(
             "ip -4 address flush dev u0
             ip address add {}/28 dev u0
             ip route add default via {}",
             self.public_address(),
-            public_address(self.block + 1)
+            self.uplink().gateway
         ))?;
+        Ok(())
+    }
+
+    /// Makes the NAT routers of a home forward the gossip and WireGuard ports to its first host.
+    pub fn forward_ports(&self) -> anyhow::Result<()> {
+        for (router, lan) in &self.routers {
+            router.shell(&format!(
+                "nft 'table ip router {{ chain target {{
+                    type nat hook prerouting priority -100; iifname u0 meta l4proto {{ tcp, udp }} th dport 9338-9339 dnat to {}
+                }}; }}'",
+                lan.address(1)
+            ))?;
+        }
         Ok(())
     }
 
     /// Removes the mappings of all routers, as their restart does.
     pub fn flush_mappings(&self) -> anyhow::Result<()> {
-        for router in &self.routers {
+        for (router, _) in &self.routers {
             router.shell("conntrack --flush")?;
         }
         Ok(())
@@ -202,43 +246,228 @@ impl SiteNetwork {
     /// Makes the provider silently drop the packets that match an expression of nftables. An empty one matches all.
     pub fn block(&self, packets: &str) -> anyhow::Result<()> {
         self.provider.shell(&format!(
-            "nft 'table ip blocked {{ chain passing {{ type filter hook forward priority 0; {packets} drop; }}; }}'"
+            "nft 'table inet blocked {{ chain passing {{ type filter hook forward priority 0; {packets} drop; }}; }}'"
         ))?;
         Ok(())
     }
 
     /// Ends [`Self::block`].
     pub fn unblock(&self) -> anyhow::Result<()> {
-        self.provider.shell("nft delete table ip blocked").map(drop)
+        self.provider
+            .shell("nft delete table inet blocked")
+            .map(drop)
     }
 
     fn outer_router(&self) -> anyhow::Result<&Namespace> {
-        self.routers.first().context("the site has no router")
+        let (router, _) = self.routers.first().context("the site has no router")?;
+        Ok(router)
+    }
+
+    /// Returns the subnet on the inner side of the provider.
+    fn uplink(&self) -> Lan {
+        if self.site.is_v6() {
+            return Lan::v6(self.number, 0);
+        }
+        Lan {
+            gateway: public_address(self.number * BLOCK + 1).into(),
+            length: 28,
+        }
+    }
+
+    fn delegated_prefix(&self, changes: u8) -> Lan {
+        Lan::v6(self.number, 1 + changes)
+    }
+
+    fn configure_provider(&self, providers: &[IpAddr]) -> anyhow::Result<()> {
+        let mut script = if self.site.is_v6() {
+            // Neighbour discovery for a forwarded packet needs a link-local address, and the automatic one is still tentative.
+            format!(
+                "{FORWARD_V6}; {NO_DAD}; ip -6 route add blackhole default
+                ip address add fe80::1:{}/64 dev u0 nodad",
+                self.number
+            )
+        } else {
+            format!("{FORWARD}; ip route add blackhole default")
+        };
+        for (other, address) in (0..)
+            .zip(providers)
+            .filter(|(other, _)| *other != self.number)
+        {
+            let prefix = if self.site.is_v6() {
+                format!("{}/48", Lan::v6(other, 0).gateway)
+            } else {
+                format!("{}/28", public_address(other * BLOCK))
+            };
+            script += &format!("\nip route add {prefix} via {address}");
+        }
+        self.provider.shell(&script)?;
+        self.uplink().create(&self.provider)
+    }
+
+    /// Creates a machine behind the innermost router.
+    fn add_machine(&self, place: u8) -> anyhow::Result<Machine> {
+        match self.routers.last() {
+            Some((router, lan)) => lan.connect(router, place),
+            None => self.uplink().connect(&self.provider, place),
+        }
+    }
+
+    fn add_hosts(&self, count: u8) -> anyhow::Result<Vec<Machine>> {
+        (1..=count).map(|place| self.add_machine(place)).collect()
+    }
+
+    fn add_router(&mut self, lan: Lan) -> anyhow::Result<&Namespace> {
+        let (router, _) = self.add_machine(1)?;
+        lan.create(&router)?;
+        let level = self.routers.len();
+        self.routers.push((router, lan));
+        Ok(&self.routers[level].0)
+    }
+
+    fn add_nat_routers(&mut self, kinds: &[NatRouter], subnet: u8) -> anyhow::Result<()> {
+        for (level, kind) in (1_u8..).zip(kinds) {
+            let gateway = if usize::from(level) == kinds.len() {
+                [192, 168, subnet, 1]
+            } else {
+                [100, 64, level, 1]
+            };
+            kind.configure(self.add_router(Lan::private(gateway))?)?;
+        }
+        Ok(())
+    }
+
+    fn add_cloud(&mut self, count: u8) -> anyhow::Result<Vec<Machine>> {
+        let uplink = self.uplink();
+        let lan = Lan::private([172, 31, self.number, 1]);
+        let router = self.add_router(lan)?;
+        router.shell(FORWARD)?;
+        // Packets between private addresses only pass the bridge, and must keep their source.
+        router.shell("sysctl -eqw net.bridge.bridge-nf-call-iptables=0")?;
+        for place in 1..=count {
+            let public = uplink.address(place);
+            let private = lan.address(place);
+            router.shell(&format!(
+                "ip address replace {public}/28 dev u0
+                nft 'table ip router {{
+                    chain source {{ type nat hook postrouting priority 100; ip saddr {private} snat to {public}; }}
+                    chain target {{ type nat hook prerouting priority -100; ip daddr {public} dnat to {private}; }}
+                }}'"
+            ))?;
+        }
+        self.add_hosts(count)
+    }
+
+    fn add_floating(&self) -> anyhow::Result<Vec<Machine>> {
+        let (host, address) = self.add_machine(1)?;
+        let floating = self.public_address();
+        host.shell(&format!("ip address add {floating}/32 dev u0"))?;
+        Ok(vec![(host, address)])
+    }
+
+    fn add_server_pair(&self) -> anyhow::Result<Vec<Machine>> {
+        let (first, _) = self.add_machine(1)?;
+        let (second, _) = self.add_machine(2)?;
+        first.shell(&format!(
+            "ip link add u1 type veth peer name u1 netns {}",
+            second.path().display()
+        ))?;
+        let lan = Lan::private([172, 30, self.number, 1]);
+        let hosts = vec![(first, lan.address(1)), (second, lan.address(2))];
+        for (host, address) in &hosts {
+            host.shell(&format!(
+                "ip address add {address}/24 dev u1; ip link set u1 up"
+            ))?;
+        }
+        Ok(hosts)
+    }
+
+    fn add_firewall(&mut self) -> anyhow::Result<()> {
+        let lan = self.delegated_prefix(0);
+        self.add_router(lan)?.shell(&format!(
+            "{FORWARD_V6}
+            nft 'table ip6 router {{
+                chain passing {{ type filter hook forward priority 0; iifname u0 ct state new,invalid drop; }}
+            }}'"
+        ))?;
+        self.route_prefix("add", lan)
+    }
+
+    /// Adds or deletes the provider's route to a delegated prefix.
+    fn route_prefix(&self, verb: &str, lan: Lan) -> anyhow::Result<()> {
+        let router = self.uplink().address(1);
+        let route = format!("ip route {verb} {}/64 via {router}", lan.gateway);
+        self.provider.shell(&route).map(drop)
+    }
+
+    fn change_prefix(&self, old: Lan, new: Lan) -> anyhow::Result<()> {
+        self.route_prefix("delete", old)?;
+        self.route_prefix("add", new)?;
+        self.outer_router()?.shell(&format!(
+            "ip address add {}/64 dev lan; ip address delete {}/64 dev lan",
+            new.gateway, old.gateway
+        ))?;
+        for (place, host) in (1..).zip(&self.hosts) {
+            let script = format!(
+                "ip address add {}/64 dev u0
+                ip route replace default via {}
+                ip address change {}/64 dev u0 preferred_lft 0 valid_lft 7200",
+                new.address(place),
+                new.gateway,
+                old.address(place)
+            );
+            inside(host, &["sh", "-ec", &script])?;
+        }
+        Ok(())
     }
 }
 
 /// The subnet on the inner side of a router.
+#[derive(Clone, Copy, Debug)]
 struct Lan {
-    gateway: Ipv4Addr,
+    gateway: IpAddr,
     length: u8,
 }
 
 impl Lan {
-    fn create(router: &Namespace, gateway: Ipv4Addr, length: u8) -> anyhow::Result<Self> {
+    fn private(gateway: [u8; 4]) -> Self {
+        Self {
+            gateway: gateway.into(),
+            length: 24,
+        }
+    }
+
+    fn v6(site: u8, subnet: u8) -> Self {
+        let site = u16::from(site) + 1;
+        Self {
+            gateway: Ipv6Addr::new(0x2001, 0xdb8, site, subnet.into(), 0, 0, 0, 1).into(),
+            length: 64,
+        }
+    }
+
+    fn create(&self, router: &Namespace) -> anyhow::Result<()> {
+        let Self { gateway, length } = self;
         router.shell(&format!(
             "ip link add lan type bridge; ip address add {gateway}/{length} dev lan; ip link set lan up"
         ))?;
-        Ok(Self { gateway, length })
+        Ok(())
     }
 
     fn address(&self, place: u8) -> IpAddr {
-        Ipv4Addr::from_bits(self.gateway.to_bits() + u32::from(place)).into()
+        match self.gateway {
+            IpAddr::V4(gateway) => Ipv4Addr::from_bits(gateway.to_bits() + u32::from(place)).into(),
+            IpAddr::V6(gateway) => {
+                Ipv6Addr::from_bits(gateway.to_bits() + u128::from(place)).into()
+            }
+        }
     }
 
     /// Creates a machine in the subnet.
-    fn connect(&self, router: &Namespace, place: u8) -> anyhow::Result<(Namespace, IpAddr)> {
+    fn connect(&self, router: &Namespace, place: u8) -> anyhow::Result<Machine> {
         let machine = Namespace::create()?;
         let address = self.address(place);
+        if address.is_ipv6() {
+            machine.shell(NO_DAD)?;
+        }
         router.shell(&format!(
             "ip link add p{place} type veth peer name u0 netns {}; ip link set p{place} master lan up",
             machine.path().display()

@@ -103,7 +103,12 @@ impl Underlay {
 
     /// Creates the hosts of these sites, in their order. The bridge connects the providers of the sites.
     pub fn with_sites(sites: &[Site]) -> anyhow::Result<Self> {
-        let mut underlay = Self::create(sites.len().try_into()?)?;
+        let is_v6 = sites.iter().any(Site::is_v6);
+        ensure!(
+            sites.iter().all(|site| site.is_v6() == is_v6),
+            "the sites have different address families"
+        );
+        let mut underlay = Self::join(sites.len().try_into()?, is_v6)?;
         let addresses: Vec<IpAddr> = (0..sites.len()).map(|at| underlay.address(at)).collect();
         let providers = std::mem::take(&mut underlay.hosts);
         for ((number, site), provider) in (0..).zip(sites).zip(providers) {
@@ -174,7 +179,28 @@ impl Underlay {
     pub(super) fn remote_address(&self, host: usize, other: usize) -> Option<IpAddr> {
         let (site, _) = self.places.get(host)?;
         let (other_site, _) = self.places.get(other)?;
-        (site != other_site).then(|| self.sites[*site].public_address())
+        (site != other_site).then(|| self.public_address(host))
+    }
+
+    /// Returns the address at which other sites call a host.
+    pub fn public_address(&self, host: usize) -> IpAddr {
+        let Some((site, _)) = self.places.get(host) else {
+            return self.address(host);
+        };
+        let place = self.places[..=host]
+            .iter()
+            .filter(|(other, _)| other == site)
+            .count();
+        self.sites[*site]
+            .public_address_of(place.try_into().expect("there are fewer than 256 hosts"))
+    }
+
+    /// Makes all hosts send their packets one by one, as on a wire. A batch of segments can pass a link whose MTU is too small.
+    pub fn disable_segmentation_offload(&self) -> anyhow::Result<()> {
+        for host in &self.hosts {
+            host.shell("ip link set u0 gso_max_segs 1")?;
+        }
+        Ok(())
     }
 
     /// Returns a host's address.

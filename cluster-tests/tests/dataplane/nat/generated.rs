@@ -1,21 +1,26 @@
-//! Sites and faults from a seed. After each fault, all pairs of containers must connect.
+//! Sites and faults from a seed. After each fault, all pairs of containers must connect, and all nodes must answer each other.
+//! No plain VXLAN may travel from or to a home.
 //!
-//! `WEFT_SEEDS=FIRST..END` selects other seeds.
+//! `WEFT_SEEDS=FIRST..END` selects other seeds for `before_release_containers_of_many_sites_connect`.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, NatRouter, Observation, Sandbox, Site, Underlay, repeat_in_guest, until,
+    Cluster, NatRouter, Observation, PacketRule, Sandbox, Site, Underlay, repeat_in_guest, until,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use tokio::time::Instant;
 
-use super::until_healthy;
-use crate::{WEFT, servers::create_network};
+use super::{create_default_network, until_all_answer, until_healthy};
+use crate::WEFT;
 
-/// The hosts that all others can call. Those behind NAT follow.
+/// The hosts that all others can call. Those of the homes follow.
 const PUBLIC: Range<usize> = 0..2;
+/// The port and the flags of VXLAN. The port alone could be the random choice of a router.
+const VXLAN: &str = "udp dport 4789 @th,64,32 0x08000000";
+/// Long enough for the nodes to look for another path. They may find none, so there is no condition to wait for.
+const CUT_LASTS: Duration = Duration::from_secs(15);
 
 /// What a seed decides before the start.
 #[derive(Debug)]
@@ -23,6 +28,10 @@ struct Layout {
     sites: Vec<Site>,
     /// The hosts of each home.
     homes: [Range<usize>; 2],
+    /// The MTU of the first home's uplink.
+    uplink_mtu: u16,
+    /// Whether the second home forwards the ports of Weft.
+    has_forwarded_ports: bool,
     begins_at_home: bool,
     has_default_listen: bool,
 }
@@ -33,6 +42,7 @@ enum Fault {
     NewAddress(usize),
     FlushedMappings(usize),
     LostRelay,
+    CutBetweenPublicHosts,
 }
 
 /// A cluster with a container on each host.
@@ -40,18 +50,48 @@ struct Lab {
     containers: Vec<Sandbox>,
     cluster: Cluster,
     layout: Layout,
+    /// The counter at the provider of each host.
+    plain_vxlan: Vec<PacketRule>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and conntrack"]
-async fn containers_of_all_sites_connect_after_each_fault() -> anyhow::Result<()> {
-    run_seeds(0..2).await
+async fn homes_and_servers_with_a_private_network_connect_after_each_fault() -> anyhow::Result<()> {
+    run_seed(0, 2).await?.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and conntrack"]
+async fn homes_and_cloud_hosts_connect_after_each_fault() -> anyhow::Result<()> {
+    run_seed(1, 2).await?.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and conntrack"]
+async fn homes_and_a_floating_address_connect_after_each_fault() -> anyhow::Result<()> {
+    run_seed(2, 2).await?.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and conntrack"]
+async fn ipv6_sites_connect_after_each_fault() -> anyhow::Result<()> {
+    run_seed(3, 2).await?.end().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and conntrack"]
 async fn before_release_containers_of_many_sites_connect() -> anyhow::Result<()> {
-    run_seeds(100..120).await
+    let seeds = match std::env::var("WEFT_SEEDS") {
+        Ok(text) => {
+            let (first, end) = text.split_once("..").context("no range")?;
+            first.parse()?..end.parse()?
+        }
+        Err(_) => 200..220,
+    };
+    for seed in seeds {
+        run_seed(seed, 2).await?.end().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,51 +100,30 @@ async fn before_release_sites_connect_with_kernel_wireguard() -> anyhow::Result<
     if repeat_in_guest("sites_connect_with_kernel_wireguard").await? {
         return Ok(());
     }
-    let homes = [Site::keeping_ports(1), Site::with_random_ports(1)];
-    let layout = Layout {
-        sites: [[Site::Public, Site::Public], homes].concat(),
-        homes: [2..3, 3..4],
-        begins_at_home: false,
-        has_default_listen: true,
-    };
-    let mut lab = Lab::start(layout).await?;
+    for seed in 200..205 {
+        // The guest's processors are emulated, so it gets fewer hosts.
+        let lab = run_seed(seed, 1).await?;
 
-    for fault in [Fault::NewAddress(2), Fault::Reboot(3), Fault::LostRelay] {
-        lab.survive(fault).await?;
-    }
-
-    for at in lab.cluster.running() {
-        let links = lab.cluster.host(at)?.shell("ip link show type wireguard")?;
-        ensure!(links.contains("weft-wg"), "{links}");
-    }
-    lab.cluster.end().await
-}
-
-async fn run_seeds(default: Range<u64>) -> anyhow::Result<()> {
-    let seeds = match std::env::var("WEFT_SEEDS") {
-        Ok(text) => {
-            let (first, end) = text.split_once("..").context("no range")?;
-            first.parse()?..end.parse()?
+        for at in lab.cluster.running() {
+            let links = lab.cluster.host(at)?.shell("ip link show type wireguard")?;
+            ensure!(links.contains("weft-wg"), "{links}");
         }
-        Err(_) => default,
-    };
-    for seed in seeds {
-        let result = run_seed(seed).await;
-        result.with_context(|| format!("seed {seed}"))?;
+        lab.end().await?;
     }
     Ok(())
 }
 
 #[expect(clippy::print_stdout, reason = "shows what each seed has tested")]
-async fn run_seed(seed: u64) -> anyhow::Result<()> {
-    let layout = Layout::generate(seed);
+async fn run_seed(seed: u64, home_hosts_max: u8) -> anyhow::Result<Lab> {
+    let layout = Layout::generate(seed, home_hosts_max);
     println!("seed {seed}: {layout:?}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut faults = [
         Fault::Reboot(rng.random_range(layout.hosts())),
-        Fault::NewAddress(rng.random_range(layout.behind_nat())),
-        Fault::FlushedMappings(rng.random_range(layout.behind_nat())),
+        Fault::NewAddress(rng.random_range(layout.at_home())),
+        Fault::FlushedMappings(rng.random_range(layout.at_home())),
         Fault::LostRelay,
+        Fault::CutBetweenPublicHosts,
     ];
     faults.shuffle(&mut rng);
     let mut lab = Lab::start(layout).await?;
@@ -114,16 +133,26 @@ async fn run_seed(seed: u64) -> anyhow::Result<()> {
         lab.survive(fault).await?;
         println!("seed {seed}: {fault:?} took {:.1?}", start.elapsed());
     }
-    lab.cluster.end().await
+    lab.transfer_megabytes().await.context("after the faults")?;
+    Ok(lab)
 }
 
 impl Layout {
-    /// An odd seed makes the opposite of each choice of the seed before it, so the two cover all shapes.
-    fn generate(seed: u64) -> Self {
+    /// Consecutive seeds rotate through the kinds of public hosts and the MTUs. In the other choices, an odd seed is the opposite of
+    /// the seed before it.
+    fn generate(seed: u64, home_hosts_max: u8) -> Self {
         let mut rng = StdRng::seed_from_u64(seed / 2);
         let mut choose = || rng.random::<bool>() ^ (seed % 2 == 1);
-        let first = if choose() { Site::Cloud } else { Site::Public };
-        let mut sites = vec![first, Site::Public];
+        let single = if choose() { Site::Cloud } else { Site::Public };
+        let mut sites = match seed % 5 {
+            0 => vec![Site::ServerPair],
+            1 => vec![Site::CloudPair],
+            2 => vec![Site::Floating, single],
+            3 => vec![Site::PublicV6; 2],
+            _ => vec![single, Site::Public],
+        };
+        let is_v6 = sites[0].is_v6();
+        let has_several_addresses = is_v6 || matches!(sites[0], Site::ServerPair | Site::Floating);
         let subnets = if choose() { [1, 1] } else { [1, 2] };
         let mut next = PUBLIC.end;
         let homes = subnets.map(|subnet| {
@@ -132,11 +161,15 @@ impl Layout {
                 has_firewall: choose(),
             }));
             routers.truncate(1 + usize::from(choose()));
-            let hosts = 1 + u8::from(choose());
-            sites.push(Site::Home {
-                routers,
-                hosts,
-                subnet,
+            let hosts = if choose() { home_hosts_max } else { 1 };
+            sites.push(if is_v6 {
+                Site::HomeV6 { hosts }
+            } else {
+                Site::Home {
+                    routers,
+                    hosts,
+                    subnet,
+                }
             });
             let start = next;
             next += usize::from(hosts);
@@ -146,7 +179,13 @@ impl Layout {
             sites,
             homes,
             begins_at_home: choose(),
-            has_default_listen: choose(),
+            has_default_listen: choose() || has_several_addresses,
+            has_forwarded_ports: choose() && !is_v6,
+            uplink_mtu: match seed % 3 {
+                0 => 1_400,
+                1 => 1_280,
+                _ => 1_500,
+            },
         }
     }
 
@@ -154,7 +193,7 @@ impl Layout {
         0..self.homes[1].end
     }
 
-    fn behind_nat(&self) -> Range<usize> {
+    fn at_home(&self) -> Range<usize> {
         PUBLIC.end..self.homes[1].end
     }
 }
@@ -162,7 +201,26 @@ impl Layout {
 impl Lab {
     async fn start(layout: Layout) -> anyhow::Result<Self> {
         let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&layout.sites)?)?;
+        cluster.underlay()?.disable_segmentation_offload()?;
+        cluster
+            .site(layout.homes[0].start)?
+            .set_uplink_mtu(layout.uplink_mtu)?;
+        if layout.has_forwarded_ports {
+            cluster.site(layout.homes[1].start)?.forward_ports()?;
+        }
+        let mut plain_vxlan = Vec::new();
         for at in layout.hosts() {
+            // A packet to the private address of a home ends at the sender's provider.
+            let target = if PUBLIC.contains(&at) {
+                "ip daddr 192.168.0.0/16"
+            } else {
+                ""
+            };
+            let provider = cluster.site(at)?.provider();
+            plain_vxlan.push(PacketRule::counting(
+                provider,
+                &format!("{target} {VXLAN}"),
+            )?);
             cluster.add()?;
             if layout.has_default_listen {
                 cluster[at].listen_by_default();
@@ -186,8 +244,8 @@ impl Lab {
                 cluster.join_at(at, 0).await?;
             }
         }
-        cluster.until_members(layout.hosts().len()).await?;
-        create_network(&cluster, "").await?;
+        let is_encrypted = create_default_network(&cluster, 0, "app").await?;
+        ensure!(is_encrypted, "the network is plain");
         let mut containers = Vec::new();
         for at in layout.hosts() {
             containers.push(Sandbox::join(&cluster[at], "app", &format!("c{at}")).await?);
@@ -196,13 +254,20 @@ impl Lab {
             containers,
             cluster,
             layout,
+            plain_vxlan,
         };
         lab.until_complete().await.context("after the start")?;
+        lab.transfer_megabytes().await.context("after the start")?;
         for home in lab.layout.homes.iter().filter(|home| home.len() == 2) {
             let direct = lab.cluster.until_path(home.start, home.start + 1, "direct");
             direct.await?;
         }
         Ok(lab)
+    }
+
+    async fn end(self) -> anyhow::Result<()> {
+        self.check_no_plain_vxlan()?;
+        self.cluster.end().await
     }
 
     async fn survive(&mut self, fault: Fault) -> anyhow::Result<()> {
@@ -215,6 +280,7 @@ impl Lab {
                 Fault::NewAddress(at) => self.cluster.site(at)?.change_address()?,
                 Fault::FlushedMappings(at) => self.cluster.site(at)?.flush_mappings()?,
                 Fault::LostRelay => self.lose_relay().await?,
+                Fault::CutBetweenPublicHosts => self.cut_public_hosts().await?,
             }
             self.until_complete().await
         };
@@ -229,18 +295,31 @@ impl Lab {
         let others = self.cluster.others(relay);
         let rejoins = self.cluster.rejoins(&others).await?;
 
-        self.cluster.site(relay)?.block("")?;
+        let silence = self.cluster.silence(relay)?;
         self.power_off(relay).await?;
 
-        self.until_connected().await?;
+        self.until_connected(&others).await?;
         self.cluster.until_members(others.len()).await?;
         ensure!(
             self.cluster.rejoins(&others).await? == rejoins,
             "another member was down after the loss of {}",
             self.cluster[relay].name()
         );
-        self.cluster.site(relay)?.unblock()?;
+        silence.remove()?;
         self.boot(relay).await
+    }
+
+    /// Separates the public hosts for a while. They may have no relay, but all other pairs must connect.
+    async fn cut_public_hosts(&self) -> anyhow::Result<()> {
+        let cut = self.cluster.cut_pair(PUBLIC.start, PUBLIC.start + 1)?;
+        tokio::time::sleep(CUT_LASTS).await;
+        cut[0].until_packets(1).await?;
+
+        for at in PUBLIC {
+            let others = self.cluster.others(at);
+            self.until_connected(&others).await.context("in the cut")?;
+        }
+        cut.into_iter().try_for_each(PacketRule::remove)
     }
 
     async fn power_off(&mut self, at: usize) -> anyhow::Result<()> {
@@ -262,18 +341,42 @@ impl Lab {
     }
 
     async fn until_complete(&self) -> anyhow::Result<()> {
-        self.until_connected().await?;
+        self.until_connected(&self.cluster.running()).await?;
         self.cluster.until_members(self.containers.len()).await?;
         self.cluster.until_leader().await?;
-        until_healthy(&self.cluster).await
+        until_healthy(&self.cluster).await?;
+        for at in self.layout.hosts() {
+            until_all_answer(&self.cluster, at).await?;
+        }
+        self.check_no_plain_vxlan()
     }
 
-    /// Waits until the containers of all running hosts resolve each other, and exchange packets of full size.
-    async fn until_connected(&self) -> anyhow::Result<()> {
-        let running = self.cluster.running();
+    fn check_no_plain_vxlan(&self) -> anyhow::Result<()> {
+        for (at, counter) in self.plain_vxlan.iter().enumerate() {
+            let packets = counter.packets()?;
+            let name = self.cluster[at].name();
+            ensure!(
+                packets == 0,
+                "{packets} plain VXLAN packets at the provider of {name}"
+            );
+        }
+        Ok(())
+    }
+
+    async fn transfer_megabytes(&self) -> anyhow::Result<()> {
+        for (place, one) in self.containers.iter().enumerate() {
+            for other in &self.containers[..place] {
+                one.endpoint().transfer_megabyte(other.endpoint()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the containers of these hosts resolve each other, and exchange packets of full size.
+    async fn until_connected(&self, hosts: &[usize]) -> anyhow::Result<()> {
         until("all pairs of containers are connected", async || {
-            for (place, one) in running.iter().enumerate() {
-                for other in &running[..place] {
+            for (place, one) in hosts.iter().enumerate() {
+                for other in &hosts[..place] {
                     let [one, other] = [one, other].map(|at| &self.containers[*at]);
                     one.check(other).await?;
                     one.transfer(other).await?;

@@ -1,12 +1,16 @@
 //! Hosts behind NAT, with Linux routers.
 
+mod addresses;
 mod changes;
+mod cuts;
+mod firewalls;
 mod generated;
 mod isolation;
 mod refusals;
 mod relayed;
+mod upgrade;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Cluster, NatRouter, Observation, Site, Underlay, until};
 
 use super::{
@@ -132,6 +136,29 @@ async fn until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
         Ok(Observation::Satisfied(()))
     });
     healthy.await
+}
+
+/// Waits until `weft status --all` on a node has the answers of all running nodes.
+async fn until_all_answer(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
+    let count = cluster.running().len();
+    let text = format!("{count} of {count} members have answered");
+    let printed = until_printed(cluster, at, "status --all", &text).await;
+    printed
+        .map(drop)
+        .with_context(|| format!("on {}", cluster[at].name()))
+}
+
+/// Creates a network without options and without first waiting for the cluster. Returns whether it is encrypted.
+async fn create_default_network(cluster: &Cluster, at: usize, name: &str) -> anyhow::Result<bool> {
+    cluster.create_network(at, name).await?;
+    let inspect = format!("network inspect {name} --wait");
+    cluster
+        .until_on(&cluster.running(), "the network is ready", async |node| {
+            weft(node, &inspect).await?;
+            Ok(Observation::Satisfied(()))
+        })
+        .await?;
+    Ok(weft(&cluster[at], &inspect).await?["options"]["encrypted"] == "true")
 }
 
 /// Waits until a command succeeds and prints a text, and returns that line.

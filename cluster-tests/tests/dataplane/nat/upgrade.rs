@@ -1,0 +1,49 @@
+//! An upgrade from the previous release and a rollback, with hosts behind NAT.
+
+use std::path::Path;
+
+use anyhow::Context;
+use cluster_tests::cluster::{Cluster, Release, Site};
+
+use super::{HOME, OFFICE, RELAY, connect_homes, until_all_answer, until_healthy};
+use crate::{Traffic, WEFT, join};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and the program of the previous release"]
+async fn upgrade_and_rollback_lose_no_relayed_packets() -> anyhow::Result<()> {
+    let previous = Release::PREVIOUS.program()?;
+    let sites = [
+        Site::Public,
+        Site::with_random_ports(1),
+        Site::with_random_ports(2),
+    ];
+    let mut cluster = Cluster::start_in(&previous, &sites, 3).await?;
+    cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
+    let (home, office) = connect_homes(&cluster).await?;
+    let server = join(&cluster, RELAY, "app", "server").await?;
+    server.until_reaches(&home).await?;
+    let relayed = Traffic::start(&home, &office)?;
+    let tunnelled = Traffic::start(&server, &home)?;
+
+    // In this order, each version relays for a mixed pair.
+    for program in [WEFT, previous.as_str()] {
+        for at in [HOME, RELAY, OFFICE] {
+            let restarted = restart(&mut cluster, at, program).await;
+            restarted.with_context(|| format!("{} with {program}", cluster[at].name()))?;
+        }
+        until_healthy(&cluster).await?;
+    }
+
+    relayed.until_sent(1_000).await?;
+    relayed.end().await.context("between the homes")?;
+    tunnelled.end().await.context("between relay and home")?;
+    cluster.end().await
+}
+
+async fn restart(cluster: &mut Cluster, at: usize, program: &str) -> anyhow::Result<()> {
+    cluster[at].restart_with(Path::new(program)).await?;
+    cluster.until_members(3).await?;
+    cluster.until_leader().await?;
+    cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
+    until_all_answer(cluster, at).await
+}
