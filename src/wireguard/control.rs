@@ -1,13 +1,15 @@
-//! The control socket. A client writes a list of [`PeerChange`]s as JSON and closes its side. The response is `null`, or the
-//! [`DeviceStatus`] if the list was empty.
+//! The control socket. A client writes a [`ControlRequest`] as JSON and closes its side. The response is `null`, or the
+//! [`DeviceStatus`] for an empty list of changes.
 //!
-//! The process outlives upgrades of the daemon, so later versions may only add optional fields.
+//! The process outlives upgrades of the daemon, so later versions may only add optional fields, and requests that such a field
+//! announces.
 
 use std::{
+    collections::BTreeSet,
     convert::Infallible,
     fs::{self, File, Permissions},
     io::{self, BufReader, Read, Write},
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
     os::unix::{
         fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
         net::{UnixListener, UnixStream},
@@ -46,6 +48,19 @@ pub struct StartConfig {
     pub key: WireguardSecret,
 }
 
+/// A request of the daemon.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum ControlRequest {
+    /// Changes peers.
+    Change(Vec<PeerChange>),
+    /// Replaces [`DeviceStatus::routed`].
+    SetRouted {
+        /// The addresses of the peers inside the tunnels.
+        routed: BTreeSet<Ipv6Addr>,
+    },
+}
+
 /// The state of a WireGuard interface.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DeviceStatus {
@@ -56,6 +71,10 @@ pub struct DeviceStatus {
     /// The source address of its handshakes, if the route does not select it.
     #[serde(default)]
     pub advertised: Option<IpAddr>,
+    /// The peers for which the routing table selects the source instead. `None` if the interface does not support
+    /// [`ControlRequest::SetRouted`].
+    #[serde(default)]
+    pub routed: Option<BTreeSet<Ipv6Addr>>,
     /// Its peers.
     pub peers: Vec<PeerStatus>,
 }
@@ -107,10 +126,40 @@ fn respond(device: &Device, mut stream: UnixStream) -> io::Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     let request = BufReader::new((&stream).take(MESSAGE_MAX));
-    let changes: Vec<PeerChange> = serde_json::from_reader(request)?;
-    let port = device.socket.port()?;
-    let status = changes.is_empty().then(|| device.peers.status(port));
-    device.peers.apply(changes);
+    let mut status = None;
+    match serde_json::from_reader(request)? {
+        ControlRequest::Change(changes) if changes.is_empty() => {
+            status = Some(device.peers.status(device.socket.port()?));
+        }
+        ControlRequest::Change(changes) => device.peers.apply(changes),
+        ControlRequest::SetRouted { routed } => device.peers.set_routed(&routed),
+    }
     device.send_due();
     stream.write_all(&serde_json::to_vec(&status)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+    use weft_core::overlay::PeerConfig;
+
+    use super::*;
+
+    #[test]
+    fn changes_are_a_plain_list_as_in_earlier_releases() {
+        let set = PeerChange::Set(PeerConfig {
+            key: [1; 32],
+            preshared: WireguardSecret([2; 32]),
+            address: Ipv6Addr::LOCALHOST,
+            endpoint: Some(([192, 0, 2, 1], 9339).into()),
+        });
+        for changes in [vec![], vec![set, PeerChange::Remove([3; 32])]] {
+            let released = json!(changes);
+
+            let request = ControlRequest::Change(changes);
+
+            assert_eq!(json!(request), released);
+            assert_eq!(from_value::<ControlRequest>(released).unwrap(), request);
+        }
+    }
 }

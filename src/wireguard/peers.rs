@@ -1,7 +1,7 @@
 //! The peers with their sessions: selects the peer of each packet, and checks its source address.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv6Addr},
     sync::{Arc, PoisonError, Weak},
 };
@@ -51,20 +51,33 @@ struct PeerIndex {
     by_key: BTreeMap<WireguardPublicKey, Arc<Mutex<PeerSessions>>>,
     by_address: BTreeMap<Ipv6Addr, Weak<Mutex<PeerSessions>>>,
     by_session: BTreeMap<u32, Weak<Mutex<PeerSessions>>>,
+    /// See [`DeviceStatus::routed`]. These peers need not exist yet.
+    routed: BTreeSet<Ipv6Addr>,
 }
 
 struct PeerSessions {
     config: PeerConfig,
     protocol: Tunn,
-    /// The destination of the peer's last authentic datagram, or else the advertised address. Firewalls and NAT on the path may
-    /// drop datagrams from other addresses of this host.
+    /// The destination of the peer's last authentic datagram. Firewalls and NAT on the path may drop datagrams from other
+    /// addresses of this host. As in the kernel, it is forgotten when the endpoint is set or a handshake is repeated.
     local: Option<IpAddr>,
+    /// The source while `local` is `None`: the advertised address, unless the routing table selects it.
+    default_source: Option<IpAddr>,
+    /// Whether no authentic datagram has arrived since the last handshake initiation.
+    is_unanswered: bool,
 }
 
 impl PeerSessions {
-    fn path(&self) -> Option<UdpPath> {
+    /// Returns the path of a message that is about to be sent.
+    fn select_path(&mut self, message: &WgKind) -> Option<UdpPath> {
+        if matches!(message, WgKind::HandshakeInit(_)) {
+            if self.is_unanswered {
+                self.local = None;
+            }
+            self.is_unanswered = true;
+        }
         Some(UdpPath {
-            local: self.local,
+            local: self.local.or(self.default_source),
             remote: self.config.endpoint?,
         })
     }
@@ -109,8 +122,22 @@ impl PeerTable {
         }
     }
 
+    /// Replaces the peers for which the routing table selects the source.
+    pub(crate) fn set_routed(&self, routed: &BTreeSet<Ipv6Addr>) {
+        lock(&self.index).routed.clone_from(routed);
+        for shared in self.all() {
+            let mut peer = lock(&shared);
+            peer.default_source = self.default_source(routed, &peer.config);
+        }
+    }
+
+    fn default_source(&self, routed: &BTreeSet<Ipv6Addr>, peer: &PeerConfig) -> Option<IpAddr> {
+        self.advertised.filter(|_| !routed.contains(&peer.address))
+    }
+
     fn set(&self, mut config: PeerConfig) {
         let mut index = lock(&self.index);
+        let default_source = self.default_source(&index.routed, &config);
         let peer = index.by_key.entry(config.key).or_insert_with(|| {
             let protocol = Tunn::new(
                 self.private.clone(),
@@ -123,7 +150,9 @@ impl PeerTable {
             Arc::new(Mutex::new(PeerSessions {
                 config: config.clone(),
                 protocol,
-                local: self.advertised,
+                local: None,
+                default_source,
+                is_unanswered: false,
             }))
         });
         let peer = peer.clone();
@@ -133,14 +162,16 @@ impl PeerTable {
         drop(index);
         let mut peer = lock(&peer);
         peer.protocol.set_preshared_key(Some(config.preshared.0));
-        config.endpoint = config.endpoint.or(peer.config.endpoint);
-        if config.endpoint != peer.config.endpoint {
-            peer.local = self.advertised;
+        if config.endpoint.is_some() {
+            peer.local = None;
         }
+        config.endpoint = config.endpoint.or(peer.config.endpoint);
+        peer.default_source = default_source;
         peer.config = config;
     }
 
     pub(crate) fn status(&self, port: u16) -> DeviceStatus {
+        let routed = lock(&self.index).routed.clone();
         let peers = self.all().into_iter().map(|peer| {
             let peer = lock(&peer);
             let (handshake_age, sent, received, ..) = peer.protocol.stats();
@@ -155,6 +186,7 @@ impl PeerTable {
             key: self.public.to_bytes(),
             port,
             advertised: self.advertised,
+            routed: Some(routed),
             peers: peers.collect(),
         }
     }
@@ -168,7 +200,7 @@ impl PeerTable {
         let message = peer
             .protocol
             .handle_outgoing_packet(packet, Some(&mut mtu))?;
-        let path = peer.path()?;
+        let path = peer.select_path(&message)?;
         drop(peer);
         Some((path, self.encode(&shared, message)))
     }
@@ -206,6 +238,7 @@ impl PeerTable {
         };
         peer.config.endpoint = Some(path.remote);
         peer.local = path.local;
+        peer.is_unanswered = false;
         if may_send {
             let mut mtu = MtuWatcher::new(NO_MTU);
             messages.extend(peer.protocol.get_queued_packets(&mut mtu));
@@ -229,12 +262,9 @@ impl PeerTable {
             let due = match peer.protocol.update_timers() {
                 Ok(due) => due.or_else(|| peer.renew()),
                 // The protocol gives up after 90 s, but a node behind NAT is only reachable if it continues.
-                Err(_expired) => {
-                    peer.local = self.advertised;
-                    peer.initiate()
-                }
+                Err(_expired) => peer.initiate(),
             };
-            let path = peer.path();
+            let path = due.as_ref().and_then(|message| peer.select_path(message));
             drop(peer);
             datagrams.extend(path.zip(due.map(|message| self.encode(&shared, message))));
         }
@@ -362,6 +392,45 @@ mod tests {
 
         assert_eq!(first, path(1, 2));
         assert_eq!(nodes[1].encrypt(&reply()).unwrap().0, path(22, 1));
+    }
+
+    #[test]
+    fn routing_table_selects_the_source_for_a_routed_peer_until_it_answers() {
+        let nodes = pair();
+        let source = || nodes[0].encrypt(&packet(1)).unwrap().0.local;
+        nodes[0].set_routed(&[config(2, 7).address].into());
+
+        let initiation = nodes[0].encrypt(&packet(1)).unwrap();
+        assert_eq!(initiation.0.local, None);
+
+        deliver(&nodes, vec![initiation]);
+        nodes[0].set(PeerConfig {
+            endpoint: None,
+            ..config(2, 8)
+        });
+        assert_eq!(source(), Some(endpoint(1).ip()));
+
+        nodes[0].set(config(2, 7));
+        assert_eq!(source(), None);
+
+        nodes[0].set_routed(&BTreeSet::new());
+        assert_eq!(source(), Some(endpoint(1).ip()));
+    }
+
+    #[test]
+    fn only_a_repeated_handshake_forgets_the_source() {
+        let nodes = pair();
+        nodes[0].set_routed(&[config(2, 7).address].into());
+        transfer(&nodes, &packet(1));
+        let shared = nodes[0].all().remove(0);
+        let mut peer = lock(&shared);
+        let initiation = peer.initiate().unwrap();
+
+        let first = peer.select_path(&initiation).unwrap();
+        let repeated = peer.select_path(&initiation).unwrap();
+
+        assert_eq!(first, path(1, 2));
+        assert_eq!(repeated.local, None);
     }
 
     #[test]

@@ -205,6 +205,17 @@ impl WireguardPeers {
         changes
     }
 
+    /// Returns the peers for which the routing table selects the source address: those with a tunnel, whose calls have used that
+    /// source. The firewall of a direct peer may accept only the advertised address.
+    #[doc(hidden)]
+    pub fn routed(&self) -> BTreeSet<Ipv6Addr> {
+        self.tunnels
+            .keys()
+            .copied()
+            .map(wireguard_address)
+            .collect()
+    }
+
     /// Returns the changes that turn the actual peers into the desired ones.
     pub fn compare(&self, keys: &WireguardKeys, actual: &[PeerStatus]) -> Vec<PeerChange> {
         let nodes = self.records.keys().chain(self.tunnels.keys());
@@ -224,10 +235,15 @@ impl WireguardPeers {
                 desired.preshared = actual.config.preshared.clone();
             }
             let has_session = actual.handshake_age.is_some_and(|age| age < SESSION);
-            if has_session || desired.endpoint.is_none() {
-                desired.endpoint = actual.config.endpoint;
+            // Setting an endpoint, even the same one, resets the source address that the peer knows.
+            if has_session || desired.endpoint == actual.config.endpoint {
+                desired.endpoint = None;
             }
-            (desired != actual.config).then_some(desired)
+            let unchanged = PeerConfig {
+                endpoint: None,
+                ..actual.config.clone()
+            };
+            (desired != unchanged).then_some(desired)
         });
         let stale = stale.map(PeerChange::Remove);
         stale.chain(differing.map(PeerChange::Set)).collect()
@@ -294,6 +310,22 @@ mod tests {
         };
         assert_ne!(now.preshared, before.config.preshared);
         assert_eq!((now.key, now.endpoint), (before.config.key, None));
+    }
+
+    #[test]
+    fn own_rotation_does_not_set_the_endpoint() {
+        let (peers, actual) = with_peer();
+        let rotated = WireguardKeys {
+            rotating: keys(3).rotating,
+            ..keys(1)
+        };
+
+        let changes = peers.compare(&rotated, &[actual]);
+
+        let [PeerChange::Set(now)] = &changes[..] else {
+            panic!("{changes:?}")
+        };
+        assert_eq!(now.endpoint, None);
     }
 
     #[test]

@@ -114,7 +114,9 @@ impl Encryption {
         // Without an interface there are no peers.
         let actual = state.interface.peers().await.unwrap_or_default();
         let changes = state.peers.set_tunnels(&state.keys, tunnels, &actual);
-        let is_applied = was_ready && state.interface.apply(&changes).await.is_ok();
+        let is_applied = was_ready
+            && state.interface.select_sources(&state.peers).await.is_ok()
+            && state.interface.apply(&changes).await.is_ok();
         if !is_applied || !state.needs_interface() {
             self.reconcile(state).await;
         }

@@ -19,7 +19,7 @@ use std::{
 
 use rtnetlink::{LinkUnspec, LinkWireguard, MulticastGroup};
 use tokio::{sync::Notify, task::JoinSet};
-use weft_wireguard::control::{DeviceStatus, StartConfig};
+use weft_wireguard::control::{ControlRequest, DeviceStatus, StartConfig};
 
 use super::{
     kernel::{address, link, namespace, netlink::Netlink, notifications},
@@ -91,7 +91,8 @@ impl WireguardInterface {
         })
     }
 
-    /// Sets the address under which peers know this host. The userspace implementation starts its handshakes from there.
+    /// Sets the address under which peers know this host. The userspace implementation starts its handshakes with direct
+    /// peers from there.
     #[must_use]
     pub fn with_advertised(mut self, address: IpAddr) -> Self {
         self.advertised = Some(address);
@@ -150,8 +151,28 @@ impl WireguardInterface {
         let found = link::find(&self.host, WIREGUARD_INTERFACE).await?;
         let found = found.ok_or_else(|| failed()(io::ErrorKind::NotFound.into()))?;
         self.set_up(found.index, desired).await.map_err(failed())?;
+        self.select_sources(peers).await?;
         // Peers come last: after the handshake they send their queued packets, which need the address.
         self.apply(&peers.compare(keys, &self.peers().await?)).await
+    }
+
+    /// Lets the routing table select the source for [`WireguardPeers::routed`]. The kernel's WireGuard does that for all peers, and a
+    /// process of release 0.4.0 for none.
+    #[doc(hidden)]
+    pub async fn select_sources(&self, peers: &WireguardPeers) -> Result<(), DataplaneError> {
+        if self.kind == WireguardKind::Kernel {
+            return Ok(());
+        }
+        let failed = || refused("select the source addresses of WireGuard");
+        let actual = self.status().await.map_err(failed())?.routed;
+        let routed = peers.routed();
+        if actual.is_some_and(|actual| actual != routed) {
+            let request = ControlRequest::SetRouted { routed };
+            userspace::request(&self.socket(), &request)
+                .await
+                .map_err(failed())?;
+        }
+        Ok(())
     }
 
     /// Changes peers of the existing interface.
@@ -159,7 +180,10 @@ impl WireguardInterface {
         let applied = match self.kind {
             _ if changes.is_empty() => Ok(()),
             WireguardKind::Kernel => kernel::apply(changes),
-            WireguardKind::Userspace => userspace::request(&self.socket(), changes).await.map(drop),
+            WireguardKind::Userspace => {
+                let request = ControlRequest::Change(changes.to_vec());
+                userspace::request(&self.socket(), &request).await.map(drop)
+            }
         };
         applied.map_err(refused("change WireGuard peers"))
     }
@@ -183,7 +207,8 @@ impl WireguardInterface {
         match self.kind {
             WireguardKind::Kernel => kernel::status(),
             WireguardKind::Userspace => {
-                let status = userspace::request(&self.socket(), &[]).await?;
+                let request = ControlRequest::Change(Vec::new());
+                let status = userspace::request(&self.socket(), &request).await?;
                 Ok(status.ok_or(io::ErrorKind::InvalidData)?)
             }
         }

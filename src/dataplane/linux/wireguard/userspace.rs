@@ -12,9 +12,7 @@ use tokio::{
     process::Command,
     time::timeout,
 };
-use weft_wireguard::control::{DeviceStatus, MESSAGE_MAX, StartConfig, TIMEOUT};
-
-use crate::core::overlay::PeerChange;
+use weft_wireguard::control::{ControlRequest, DeviceStatus, MESSAGE_MAX, StartConfig, TIMEOUT};
 
 /// Starts the process, and waits until it has created its interface.
 pub(super) async fn start(start: &StartConfig) -> io::Result<()> {
@@ -46,16 +44,16 @@ pub(super) async fn start(start: &StartConfig) -> io::Result<()> {
     }
 }
 
-/// Changes peers. Without changes, returns the state of the interface. Kills a process that does not respond.
+/// Sends a request, and returns its response. Kills a process that does not respond.
 pub(super) async fn request(
     socket: &Path,
-    changes: &[PeerChange],
+    request: &ControlRequest,
 ) -> io::Result<Option<DeviceStatus>> {
     let mut process = None;
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         process = stream.peer_cred()?.pid().filter(|pid| *pid > 0);
-        stream.write_all(&serde_json::to_vec(changes)?).await?;
+        stream.write_all(&serde_json::to_vec(request)?).await?;
         stream.shutdown().await?;
         let mut response = Vec::new();
         stream.take(MESSAGE_MAX).read_to_end(&mut response).await?;
