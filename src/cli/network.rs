@@ -13,7 +13,7 @@ use weft_api::{
 use weft_controller::is_warning_of_network;
 use weft_core::{
     model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
-    overlay::set_encrypted,
+    overlay::{is_encrypted, set_encrypted},
     services::{hosts::HOSTS_OPTION, labels::LABELS_OPTION},
 };
 
@@ -353,15 +353,19 @@ fn add_reserved(subnets: &mut [CreateSubnet], reserved: &[IpAddr]) -> Result<(),
 
 /// Columns of a network that do not depend on the node.
 const COLUMNS: [&str; 6] = ["ID", "NAME", "DRIVER", "SUBNET", "GATEWAY", "VNI"];
+/// The last column, because scripts may read the others by position.
+const ENCRYPTED: &str = "ENCRYPTED";
 
 fn show_network(network: &Network) -> String {
-    let mut listing = Listing::new(&COLUMNS);
-    listing.row(Tone::Plain, cells(network));
+    let mut listing = Listing::new(&[&COLUMNS[..], &[ENCRYPTED]].concat());
+    let mut cells = cells(network);
+    cells.push(encrypted_cell(network).to_owned());
+    listing.row(Tone::Plain, cells);
     listing.render()
 }
 
 fn show_listed(networks: &[ListedNetwork]) -> String {
-    let mut listing = Listing::new(&[&COLUMNS[..], &["SETUP", "SYNC"]].concat());
+    let mut listing = Listing::new(&[&COLUMNS[..], &["SETUP", "SYNC", ENCRYPTED]].concat());
     for listed in networks {
         let (tone, sync) = match listed.sync {
             Some(SyncState::Synced) => (Tone::Plain, SyncState::Synced.as_str()),
@@ -371,9 +375,21 @@ fn show_listed(networks: &[ListedNetwork]) -> String {
         };
         let mut cells = cells(&listed.network);
         cells.extend([listed.setup.as_str().to_owned(), sync.to_owned()]);
+        cells.push(encrypted_cell(&listed.network).to_owned());
         listing.row(tone, cells);
     }
     listing.render()
+}
+
+/// Only the driver `overlay` is known to follow the option.
+fn encrypted_cell(network: &Network) -> &'static str {
+    if network.driver.as_str() != "overlay" {
+        "-"
+    } else if is_encrypted(&network.options) {
+        "yes"
+    } else {
+        "no"
+    }
 }
 
 fn cells(network: &Network) -> Vec<String> {
@@ -487,8 +503,8 @@ mod tests {
         let shown = show_network(&network);
 
         insta::assert_snapshot!(anstream::adapter::strip_str(&shown).to_string(), @r"
-        ID  NAME  DRIVER   SUBNET       GATEWAY   VNI
-        1   app   overlay  10.0.0.0/24  10.0.0.1  4096
+        ID  NAME  DRIVER   SUBNET       GATEWAY   VNI   ENCRYPTED
+        1   app   overlay  10.0.0.0/24  10.0.0.1  4096  no
         ");
     }
 
@@ -499,19 +515,21 @@ mod tests {
             setup,
             sync,
         };
-        let networks = [
+        let mut networks = [
             listed(Setup::Ready, Some(SyncState::Synced)),
             listed(Setup::Ready, Some(SyncState::Degraded)),
             listed(Setup::Pending { reason: None }, None),
         ];
+        set_encrypted(&mut networks[0].network.options);
+        networks[2].network.driver = Name::new("other").unwrap();
 
         let shown = show_listed(&networks);
 
         insta::assert_snapshot!(anstream::adapter::strip_str(&shown).to_string(), @r"
-        ID  NAME  DRIVER   SUBNET       GATEWAY   VNI   SETUP    SYNC
-        1   app   overlay  10.0.0.0/24  10.0.0.1  4096  ready    synced
-        1   app   overlay  10.0.0.0/24  10.0.0.1  4096  ready    degraded
-        1   app   overlay  10.0.0.0/24  10.0.0.1  4096  pending  -
+        ID  NAME  DRIVER   SUBNET       GATEWAY   VNI   SETUP    SYNC      ENCRYPTED
+        1   app   overlay  10.0.0.0/24  10.0.0.1  4096  ready    synced    yes
+        1   app   overlay  10.0.0.0/24  10.0.0.1  4096  ready    degraded  no
+        1   app   other    10.0.0.0/24  10.0.0.1  4096  pending  -         -
         ");
     }
 
