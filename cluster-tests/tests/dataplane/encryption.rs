@@ -399,6 +399,7 @@ async fn status_shows_the_peer(cluster: &Cluster) -> anyhow::Result<()> {
     }
     let metrics = cluster[0].client().metrics().await?;
     for metric in [
+        r#"weft_path_info{peer="n2",kind="direct"} 1"#,
         r#"weft_wireguard_info{implementation="userspace"} 1"#,
         r#"weft_wireguard_handshake_age_seconds{peer="n2"}"#,
         r#"weft_wireguard_sent_bytes_total{peer="n2"}"#,

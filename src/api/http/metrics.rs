@@ -17,6 +17,7 @@ use super::{
     encryption,
     ipam::{self, Pool},
     metric_help,
+    paths::{self, MemberPath},
     types::Status,
 };
 
@@ -34,12 +35,14 @@ pub(super) fn render(
     plugins: &BTreeMap<Name, Option<String>>,
     denials: &BTreeMap<Name, DenialCounts>,
     ready_backends: &BTreeMap<(Name, Name), usize>,
+    member_paths: &[(String, MemberPath)],
 ) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     with_local_recorder(&recorder, || {
         metric_help::describe();
         record(status);
         ipam::record(pools);
+        paths::record(member_paths);
         for (plugin, fault) in plugins {
             let plugin = driver_name::text(plugin).into_owned();
             gauge!("weft_plugin_up", "plugin" => plugin).set(f64::from(u8::from(fault.is_none())));
@@ -191,6 +194,7 @@ mod tests {
             &BTreeMap::new(),
             &denials,
             &backends,
+            &[("n3".to_owned(), MemberPath::Relayed)],
         );
 
         for line in [
@@ -201,6 +205,7 @@ mod tests {
             "weft_members{state=\"alive\"} 3",
             "weft_networks_sync{state=\"degraded\"} 1",
             "weft_entries 7",
+            "weft_path_info{peer=\"n3\",kind=\"relayed\"} 1",
             "weft_policy_denied_flows_total{network=\"app\"} 0",
             "weft_policy_denied_packets_total{network=\"app\"} 0",
             "weft_service_ready_backends{network=\"app\",service=\"web\"} 0",

@@ -3,10 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::{Json, extract::State};
+use metrics::gauge;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_controller::{AddMemberError, AddedMember, Controller};
-use weft_core::paths::{NatKind, PathKind};
+use weft_core::paths::{NatKind, PathKind, PathsView};
 use weft_transport::join::{InviteError, JoinRefusal};
 
 use super::{
@@ -35,6 +36,18 @@ pub enum MemberPath {
     Relayed,
     /// The pair needs a tunnel, and has none yet.
     Missing,
+}
+
+impl MemberPath {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Tunnel => "tunnel",
+            Self::Punched => "punched",
+            Self::Relayed => "relayed",
+            Self::Missing => "missing",
+        }
+    }
 }
 
 /// One member of `GET /v1/members`, with its path.
@@ -106,6 +119,33 @@ async fn members(State(controller): State<Controller>) -> Result<Json<Vec<Listed
     let members = controller.members.synced_list().await?.into_iter();
     let paths = controller.members.paths().await?;
     let members: Vec<Member> = members.map(member).collect();
+    Ok(Json(with_paths(&members, &paths)))
+}
+
+/// Returns the path to each other member, by its name or else its id.
+pub(super) async fn by_peer(controller: &Controller) -> Result<Vec<(String, MemberPath)>, Failure> {
+    let members = controller.members.list().await?.into_iter();
+    let paths = controller.members.paths().await?;
+    let members: Vec<Member> = members.map(member).collect();
+    let named = with_paths(&members, &paths)
+        .into_iter()
+        .filter_map(|listed| {
+            let name = listed.member.name.as_ref();
+            let peer = name.map_or_else(|| listed.member.node.to_string(), ToString::to_string);
+            Some((peer, listed.path?))
+        });
+    Ok(named.collect())
+}
+
+/// Records the metrics.
+pub(super) fn record(paths: &[(String, MemberPath)]) {
+    for (peer, path) in paths {
+        let labels = [("peer", peer.clone()), ("kind", path.as_str().to_owned())];
+        gauge!("weft_path_info", &labels).set(1.0);
+    }
+}
+
+fn with_paths(members: &[Member], paths: &PathsView) -> Vec<ListedMember> {
     let name_of = |node| {
         let relay = members.iter().find(|member| member.node == node);
         let name = relay.and_then(|relay| relay.name.as_ref());
@@ -126,7 +166,7 @@ async fn members(State(controller): State<Controller>) -> Result<Json<Vec<Listed
             relay,
         }
     });
-    Ok(Json(listed.collect()))
+    listed.collect()
 }
 
 async fn nat(State(controller): State<Controller>) -> Result<Json<Option<NatStatus>>, Failure> {

@@ -389,12 +389,14 @@ pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failur
     let pools = api.controller.networks.ipam().await?;
     let denials = api.controller.policies.denial_counts().await?;
     let ready_backends = api.controller.services.count_ready_backends().await?;
+    let paths = super::paths::by_peer(&api.controller).await?;
     let text = metrics::render(
         &api.show_status().await?,
         &pools,
         &api.controller.drivers.plugin_faults(),
         &denials,
         &ready_backends,
+        &paths,
     );
     let delays = api.controller.context.propagation_delays().await?;
     Ok(Exposition(
