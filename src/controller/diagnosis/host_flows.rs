@@ -12,12 +12,13 @@ use tokio::{net::UdpSocket, time::timeout};
 use weft_core::{
     diagnosis::{
         Check,
-        evidence::{Cause, CauseKind, HostRole, PlaceKind},
+        evidence::{Cause, CauseKind, HostRole, INSIDE_WIREGUARD, PlaceKind},
         firewall::Opening,
         packets::PacketFilter,
     },
     model::{Name, NodeId, Port},
     overlay::{ProbeDepth, WIREGUARD_PREFIX, wireguard_address},
+    paths::PairRoute,
     tables::WIREGUARD,
 };
 use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
@@ -98,6 +99,10 @@ impl PacketObserver {
                 is_encrypted: true,
             } => {
                 places.extend(self.inside_wireguard(flow.peer, port, is_client).await);
+                // The trace of the host would miss the packets, and report them as lost there.
+                if self.avoids_address(flow.peer, peer.ip()) {
+                    return Ok(places);
+                }
                 host.wireguard_port
                     .into_iter()
                     .chain(wireguard)
@@ -139,6 +144,18 @@ impl PacketObserver {
         Ok(places)
     }
 
+    /// Returns whether the encrypted packets of a member have another address than its advertised one: that of a NAT or a relay.
+    fn avoids_address(&self, peer: NodeId, advertised: IpAddr) -> bool {
+        let plan = self.handle.path_plan().borrow().clone();
+        plan.tunnels
+            .get(&peer)
+            .is_some_and(|tunnel| match tunnel.route {
+                PairRoute::Dial(called) => called.ip() != advertised,
+                PairRoute::Listen => tunnel.has_nat,
+                PairRoute::Port => tunnel.is_needed(),
+            })
+    }
+
     async fn inside_wireguard(
         &self,
         peer: NodeId,
@@ -155,7 +172,7 @@ impl PacketObserver {
             ports: vec![udp(port)],
             known_senders: Vec::new(),
         };
-        let name = format!("{} (inside WireGuard)", self.context.own_name());
+        let name = format!("{}{INSIDE_WIREGUARD}", self.context.own_name());
         Some(ObservedPlace {
             inspector: Inspector::open(None).await.ok()?,
             interfaces: vec![WIREGUARD_INTERFACE.to_owned()],

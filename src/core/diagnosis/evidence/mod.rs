@@ -20,6 +20,9 @@ pub use self::{
 use super::Check;
 use crate::model::NodeId;
 
+/// Follows the name of a host in the name of the place on the unencrypted side of its WireGuard interface.
+pub const INSIDE_WIREGUARD: &str = " (inside WireGuard)";
+
 /// The kinds of causes, the most certain first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -75,6 +78,12 @@ pub struct PlaceReport {
     pub cause: Option<Cause>,
     /// The packets in it, or why they could not be traced.
     pub seen: Result<BTreeSet<Sighting>, Untraced>,
+}
+
+impl PlaceReport {
+    fn is_inside_wireguard_of(&self, host: &Self) -> bool {
+        self.name.strip_suffix(INSIDE_WIREGUARD) == Some(host.name.as_str())
+    }
 }
 
 /// Why the packets in a namespace are unknown.
@@ -140,7 +149,19 @@ fn last_seen(path: &[PlaceReport]) -> Option<Cause> {
             if let Err(Untraced(reason)) = &to.seen {
                 untraced.get_or_insert_with(|| unknown(to, format!("{leave}; {reason}")));
             } else if has_it(to) == Some(false) {
-                let text = format!("{leave}, and do not arrive at {}", to.name);
+                let text = if from.is_inside_wireguard_of(to) {
+                    format!(
+                        "{packets} enter WireGuard on {}, and are not seen leaving it",
+                        to.name
+                    )
+                } else if to.is_inside_wireguard_of(from) {
+                    format!(
+                        "{packets} arrive at {}, and WireGuard does not deliver them",
+                        from.name
+                    )
+                } else {
+                    format!("{leave}, and do not arrive at {}", to.name)
+                };
                 return Some(unknown(to, text));
             }
         }

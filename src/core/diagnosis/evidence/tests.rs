@@ -30,6 +30,28 @@ fn without_a_cause_the_last_place_is_named() {
 }
 
 #[test]
+fn loss_in_wireguard_names_its_host_once() {
+    let text = |from: &str, to: &str| {
+        let mut path = [
+            sender(PassageEnd::Passed).report(),
+            receiver(Ok(BTreeSet::new())),
+        ];
+        from.clone_into(&mut path[0].name);
+        to.clone_into(&mut path[1].name);
+        explain(&path).unwrap().text
+    };
+
+    assert_eq!(
+        text("v (inside WireGuard)", "v"),
+        "packets enter WireGuard on v, and are not seen leaving it"
+    );
+    assert_eq!(
+        text("v", "v (inside WireGuard)"),
+        "packets arrive at v, and WireGuard does not deliver them"
+    );
+}
+
+#[test]
 fn place_that_cannot_be_traced_is_not_blamed() {
     let untraced = Untraced("n2 cannot be asked".to_owned());
     let path = [sender(PassageEnd::Passed).report(), receiver(Err(untraced))];
