@@ -154,9 +154,18 @@ pub fn tunnel_findings<'a>(
             let is_receiver = fault != PairFault::OneWay;
             *counts.entry((fault, ports, is_receiver, from)).or_default() += 1;
         }
+        // Only requests are large, and their sender learns of its own narrow uplink, so the receiver is the likelier cause.
+        let narrow = pairs
+            .iter()
+            .filter(|(_, (fault, _))| *fault == PairFault::Mtu);
+        let narrow: BTreeSet<_> = narrow
+            .map(|((_, to, _), (fault, _))| (*fault, *to))
+            .collect();
         let most = counts
             .into_iter()
-            .max_by_key(|(key, count)| (*count, key.2));
+            .max_by_key(|&((fault, _, is_receiver, node), count)| {
+                (count, is_receiver, narrow.contains(&(fault, node)))
+            });
         let Some(((fault, ports, is_receiver, centre), _)) = most else {
             return findings;
         };
@@ -208,13 +217,21 @@ fn describe(
             )
         }
         PairFault::Mtu => {
-            let mtu = results.iter().filter_map(|it| it.path_mtu).min();
-            let mtu = mtu.unwrap_or_default();
+            let narrowest = results.iter().min_by_key(|result| result.path_mtu);
+            let narrowest = narrowest.unwrap_or(&results[0]);
+            let mtu = narrowest.path_mtu.unwrap_or_default();
             // A smaller MTU of the networks alone would leave the large packets of the hosts lost.
+            let remedy = match narrowest.interface_mtu() {
+                // One pair does not prove which end is narrow. Either works, because a network uses the smallest MTU of its hosts.
+                Some(interface) if results.len() == 1 => format!(
+                    ", or lower that of the interface of {node} to {interface}, or that of {others} if its uplink has the smaller MTU"
+                ),
+                Some(interface) => format!(", or lower that of the interface of {node} to {interface}"),
+                None => String::new(),
+            };
             format!(
-                "large packets {between} do not arrive: the path allows networks an MTU of {mtu}, not {}; raise its MTU, or lower that of the interface of {node} by {}",
-                results[0].mtu,
-                results[0].mtu.saturating_sub(mtu)
+                "large packets {between} do not arrive: the path allows networks an MTU of {mtu}, not {}; raise its MTU{remedy}",
+                narrowest.mtu
             )
         }
     })
@@ -245,6 +262,33 @@ mod tests {
 
         assert_eq!(findings.len(), 1);
         assert_eq!(list(&findings[0].nodes), "n2, n3");
+    }
+
+    #[test]
+    fn remedy_for_a_narrow_path_is_an_absolute_and_harmless_mtu() {
+        for (wireguard_port, path_mtu, interface) in [
+            (None, 1_350, Some(1_400)),
+            (Some(9339), 1_220, Some(1_350)),
+            // Over IPv6.
+            (None, 1_210, Some(1_280)),
+            (Some(9339), 1_250, Some(1_400)),
+            // No interface can be that small.
+            (None, 950, None),
+            (Some(9339), 1_150, None),
+        ] {
+            let mut reports = reports(2, 0);
+            reports[1].tunnels[0].wireguard_port = wireguard_port;
+            reports[1].tunnels[0].path_mtu = Some(path_mtu);
+
+            let status = ClusterStatus::new(reports, Vec::new());
+
+            let text = &status.findings[0].finding.text;
+            let is_expected = match interface {
+                Some(mtu) => text.contains(&format!("interface of n1 to {mtu},")),
+                None => text.ends_with("raise its MTU"),
+            };
+            assert!(is_expected, "{text}");
+        }
     }
 
     /// Returns the reports of nodes of which one receives no tunnel packets.

@@ -3,16 +3,16 @@
 //! An attempt sends [`ROUNDS`] small probes, and larger ones until one of full size is answered. A fault is reported only if every attempt
 //! shows it, and a response counts until the end of the last one. So delay, and a tunnel that is being set up, are no faults.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    PacketSize, Tunnel, TunnelFault,
+    PacketSize, Tunnel, TunnelFault, TunnelSettings, Underlay,
     tunnel_probes::{LOST_MIN, PATH_MTUS, ROUNDS, SMALL},
 };
-use crate::model::{Instant, NodeId};
+use crate::model::{Instant, NodeId, Vtep};
 
 /// Time between the rounds of an attempt, and after its last one.
 const ROUND_EVERY: Duration = Duration::from_millis(20);
@@ -94,6 +94,24 @@ impl TunnelResult {
     /// Returns whether all packets arrive.
     pub fn is_healthy(&self) -> bool {
         self.loss_percent == 0 && self.path_mtu.is_none()
+    }
+
+    /// Returns the MTU of a host's interface with which the packets of its networks fit the path. `None` without `path_mtu`, and if
+    /// that interface or the one of WireGuard would be too small for IPv6.
+    pub(crate) fn interface_mtu(&self) -> Option<u32> {
+        let network = self.path_mtu?;
+        let families = [IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])];
+        // The result lacks the family, but only certain sizes are probed. If both families match, the smaller size is safe.
+        families.into_iter().find_map(|address| {
+            let underlay = Underlay::assumed(Vtep(address));
+            let (vxlan, wireguard) = match self.wireguard_port {
+                Some(_) => (TunnelSettings::OVERHEAD_V6, underlay.wireguard_overhead()),
+                None => (underlay.mtu - underlay.settings().mtu, 0),
+            };
+            let inner = network.saturating_add(vxlan);
+            let outer = inner.saturating_add(wireguard);
+            (inner >= TunnelSettings::MTU_MIN && PATH_MTUS.contains(&outer)).then_some(outer)
+        })
     }
 }
 
