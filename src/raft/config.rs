@@ -86,8 +86,8 @@ impl RaftTimings {
     pub(super) fn openraft(&self) -> Result<Config, RaftError> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         // openraft's maximum election timeout is the lease; its minimum is the timeout of a vote request. `core::prevote`
-        // decides when to start an election. openraft sends heartbeats every 3/2 of the heartbeat interval, and waits as long
-        // for the answer; `Elections::send_heartbeats` triggers more heartbeats in between. While openraft waits for the
+        // decides when to start an election. `Elections::send_heartbeats` triggers all heartbeats, so openraft's heartbeat
+        // interval is only the timeout of their answers. While openraft waits for the
         // answer of a follower, it sends no other message to it. With half a lease for the wait and half a lease for the
         // transmission, the follower still receives a heartbeat within the lease.
         let config = Config {
@@ -96,6 +96,7 @@ impl RaftTimings {
             election_timeout_min: millis(self.election_timeouts().vote_timeout()),
             election_timeout_max: millis(self.lease),
             enable_elect: false,
+            enable_heartbeat: false,
             max_payload_entries: 300,
             install_snapshot_timeout: 10_000,
             snapshot_max_chunk_size: SNAPSHOT_PAGE as u64,

@@ -119,7 +119,7 @@ impl Elections {
         }
     }
 
-    /// Triggers additional heartbeats while this node is the leader: openraft's own are too rare for the lease.
+    /// Triggers the heartbeats while this node is the leader. openraft's own are off, because they are too rare for the lease.
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
         let mut metrics = self.context.raft.metrics();
         loop {

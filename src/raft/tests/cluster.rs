@@ -34,6 +34,7 @@ pub(super) struct RaftRig {
     running: Running,
     faults: Faults,
     pages: Pages,
+    requests: Requests,
     disks: BTreeMap<u64, (TempDir, Store)>,
     /// Number of node starts, used as random seeds.
     starts: u64,
@@ -46,6 +47,9 @@ type Faults = Arc<Mutex<BTreeMap<(u64, u64), ConnectionFault>>>;
 
 /// Number of transmitted snapshot chunks, and their limit.
 type Pages = Arc<Mutex<(usize, usize)>>;
+
+/// Number of requests, by receiver.
+type Requests = Arc<Mutex<BTreeMap<u64, u32>>>;
 
 /// Disturbance of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +78,7 @@ impl RaftRig {
             running: Running::default(),
             faults: Faults::default(),
             pages: Arc::new(Mutex::new((0, usize::MAX))),
+            requests: Requests::default(),
             disks: BTreeMap::new(),
             starts: 0,
         }
@@ -113,6 +118,11 @@ impl RaftRig {
         self.pages.lock().unwrap().0
     }
 
+    /// Returns the number of requests that were sent to a node.
+    pub(super) fn requests_to(&self, node: u64) -> u32 {
+        self.requests.lock().unwrap()[&node]
+    }
+
     /// Cuts off everything that is sent to a node, while its own requests still arrive; or restores it.
     pub(super) fn isolate(&self, node: u64, deaf: bool) {
         for other in self.rafts().into_keys().filter(|other| *other != node) {
@@ -139,6 +149,7 @@ impl RaftRig {
             running: Arc::clone(&self.running),
             faults: Arc::clone(&self.faults),
             pages: Arc::clone(&self.pages),
+            requests: Arc::clone(&self.requests),
         };
         let (raft, _updates) = Raft::start(RaftConfig {
             node: NodeId(node),
@@ -314,6 +325,7 @@ struct TestTransport {
     running: Running,
     faults: Faults,
     pages: Pages,
+    requests: Requests,
 }
 
 impl TestTransport {
@@ -337,6 +349,7 @@ impl RaftTransport for TestTransport {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, TransportError>> {
         let from = NodeId(self.from);
+        *self.requests.lock().unwrap().entry(to.0).or_default() += 1;
         let raft = {
             let running = self.running.lock().unwrap();
             // A killed node sends no more requests.

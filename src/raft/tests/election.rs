@@ -47,6 +47,23 @@ async fn isolated_voter_does_not_raise_the_term_or_depose_the_leader() {
 }
 
 #[tokio::test]
+async fn idle_follower_receives_at_most_three_heartbeats_per_lease() {
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
+    let follower = (1..=3).find(|node| *node != leader).unwrap();
+    let since = Instant::now();
+    let before = cluster.requests_to(follower);
+
+    tokio::time::sleep(LEASE * 8).await;
+
+    let received = cluster.requests_to(follower) - before;
+    let expected = 3.0 * since.elapsed().div_duration_f64(LEASE);
+    // A few requests of the set-up may have been pending.
+    assert!(f64::from(received) <= expected + 5.0, "{received}");
+}
+
+#[tokio::test]
 async fn failed_leader_is_replaced() {
     let mut cluster = RaftRig::new(3, LEASE);
     cluster.init_cluster(3).await;
