@@ -177,6 +177,10 @@ impl SlowMembers {
         granted.map_or(distant, |(grace, _)| distant.max(*grace))
     }
 
+    pub(super) fn is_distant(&self, node: NodeId) -> bool {
+        self.distant.contains_key(&node)
+    }
+
     pub(super) fn set_distant(&mut self, node: NodeId, added: Option<Duration>) {
         self.distant.remove(&node);
         self.distant.extend(added.map(|added| (node, added)));

@@ -52,16 +52,22 @@ struct ProbePings {
 impl CurrentProbe {
     /// Records the first ping of a probe, and schedules its repetitions. A repetition is cheaper than an indirect probe,
     /// which involves several members, or a false suspicion, which reaches all.
+    ///
+    /// The first repetition waits until the ack is late for `round_trip`, but not longer than the indirect probe does.
     pub(super) fn begin(
         &mut self,
         now: Instant,
         target: Identity,
         number: u8,
         ping: OutgoingRecord,
+        round_trip: Option<Duration>,
         config: &MembershipConfig,
     ) {
         let of = (target, number);
         let every = config.ping_every();
+        let first = round_trip.map_or(every, |trip| {
+            (trip + trip / 2).min(config.probe_timeout).max(every)
+        });
         let more = config.answer_within().div_duration_f64(every).ceil() as u32 - 1;
         self.awaited = Some(of);
         self.started = Some(target.node);
@@ -70,7 +76,7 @@ impl CurrentProbe {
             ping,
             pings: 1,
             acks: 0,
-            next: (more > 0).then_some((now + every, more)),
+            next: (more > 0).then_some((now + first, more)),
             every,
         };
         let before = self.sent.replace(sent);

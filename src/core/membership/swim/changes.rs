@@ -352,8 +352,17 @@ impl Swim {
                 self.outbox.send_once(swim_record(to, body.into()));
             } else if let Some(number) = packet::ping_number(&packet) {
                 let ping = swim_record(to, body.into());
-                self.probe
-                    .begin(now, to, number, ping.clone(), self.slowdown.config());
+                // The settings may be those of one site, although a tunnel leads to another.
+                let is_distant = self.slow_members.is_distant(to.node);
+                let round_trip = self.probe_stats.health(to.node).rtt.filter(|_| is_distant);
+                self.probe.begin(
+                    now,
+                    to,
+                    number,
+                    ping.clone(),
+                    round_trip,
+                    self.slowdown.config(),
+                );
                 self.outbox.send_once(ping);
                 let period = self.config.probe_period;
                 self.probe_stats.begin(now, (to, number), period);

@@ -72,6 +72,23 @@ fn ping_is_not_repeated_within_wan_round_trip_time() {
 }
 
 #[test]
+fn ping_to_distant_member_is_not_repeated_within_its_round_trip_time() {
+    let mut network = network(MembershipConfig::lan(), 8, 2);
+    network.delay = 30_000..40_000;
+    for node in network.nodes.values_mut() {
+        for other in 1..=8 {
+            node.set_distant(id(other), true);
+        }
+    }
+    network.run(secs(200));
+
+    let packets = packets_a_probe(&mut network);
+
+    assert!((1.9..2.3).contains(&packets), "{packets}");
+    assert_eq!(lossy(&network), 0);
+}
+
+#[test]
 fn packet_loss_and_its_end_are_detected() {
     let mut network = network(MembershipConfig::lan(), 8, 3);
     network.loss = 0.3;
