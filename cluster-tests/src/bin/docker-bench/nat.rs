@@ -25,6 +25,9 @@ const PACE: Duration = Duration::from_millis(10);
 /// Time after a join in which a pair is not yet idle, and the duration of the measurement.
 const SETTLED_AFTER: Duration = Duration::from_secs(20);
 const IDLE_FOR: Duration = Duration::from_mins(2);
+/// Number of hosts of the idle cluster, and the time until the streams of their joins are closed.
+const IDLE_HOSTS: usize = 20;
+const STREAMS_CLOSED_AFTER: Duration = Duration::from_secs(100);
 /// Time limit for the next hole punching after a failed one.
 const PUNCHED_AGAIN_WITHIN: Duration = Duration::from_mins(5);
 /// Counts the packets of the ports that carry WireGuard's data. Of that data, only keep-alive packets maintain the path.
@@ -53,6 +56,7 @@ struct Samples {
     direct_rate: Vec<f64>,
     idle_path: Vec<f64>,
     idle_all: Vec<f64>,
+    idle_home: Vec<f64>,
 }
 
 pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> anyhow::Result<()> {
@@ -60,6 +64,7 @@ pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> 
     for round in 0..args.cuts {
         samples.add_round(program, args.flows, round == 0).await?;
     }
+    samples.idle_home = measure_idle_homes(program).await?;
     samples.report(report);
     Ok(())
 }
@@ -241,7 +246,49 @@ impl Samples {
         let what = "idle relayed pair, both directions: maintenance of the path";
         add(what, "B/s", self.idle_path, at_most(60.0));
         add("the same with its gossip", "B/s", self.idle_all, None);
+        let what = "idle home among 20 hosts, both directions";
+        add(what, "B/s", self.idle_home, at_most(2_500.0));
     }
+}
+
+/// Returns the bytes per second of each host behind NAT in an idle cluster with one public host. Two of them are voters.
+async fn measure_idle_homes(program: &str) -> anyhow::Result<Vec<f64>> {
+    let mut sites = vec![Site::Public];
+    sites.extend((1..=11).map(Site::keeping_ports));
+    // The underlay has at most 16 sites, so four homes have two hosts.
+    for mut site in (12..=15).map(Site::with_random_ports) {
+        if let Site::Home { hosts, .. } = &mut site {
+            *hosts = 2;
+        }
+        sites.push(site);
+    }
+    let cluster = Cluster::start_in(program, &sites, IDLE_HOSTS).await?;
+    cluster.create_network(0, "app").await?;
+    let mut containers = Vec::new();
+    for at in 0..IDLE_HOSTS {
+        containers.push(start_container(&cluster, at).await?);
+    }
+    for other in &containers[1..] {
+        until_answered(&containers[0], other).await?;
+    }
+    sleep(STREAMS_CLOSED_AFTER).await;
+    let before = uplink_bytes(&cluster)?;
+    sleep(IDLE_FOR).await;
+    let after = uplink_bytes(&cluster)?;
+    cluster.end().await?;
+    let rates = after
+        .iter()
+        .zip(&before)
+        .map(|(after, before)| (after - before) / IDLE_FOR.as_secs_f64());
+    Ok(rates.collect())
+}
+
+/// Returns the bytes that each host behind NAT has sent and received, with Ethernet headers.
+fn uplink_bytes(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
+    let script = "awk '/ u0:/ { print $2 + $10 }' /proc/net/dev";
+    (1..IDLE_HOSTS)
+        .map(|at| Ok(cluster.host(at)?.shell(script)?.trim().parse::<f64>()?))
+        .collect()
 }
 
 async fn start_container(cluster: &Cluster, at: usize) -> anyhow::Result<Sandbox> {
