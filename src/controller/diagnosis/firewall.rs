@@ -5,7 +5,10 @@ use std::{io, process::Stdio, time::Duration};
 use nix::errno::Errno;
 use tokio::{io::AsyncReadExt, process::Command, time::timeout};
 use weft_core::{diagnosis::firewall::Firewall, model::Family};
-use weft_dataplane::Inspector;
+use weft_dataplane::{
+    Inspector,
+    nft::{Table, TableFamily},
+};
 
 /// Time limit for all rules if a status or another node waits for them. Such a node waits for at least 5 s.
 pub(super) const BRIEF_LIMIT: Duration = Duration::from_secs(3);
@@ -14,6 +17,8 @@ const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const OUTPUT_MAX: u64 = 32 << 20;
 /// Part of the comment that iptables prints instead of a table with rules of `nft`.
 const INCOMPATIBLE: &str = "incompatible";
+/// The tables in which iptables has a chain `OUTPUT`.
+const IPTABLES_TABLES: [&str; 5] = ["filter", "mangle", "nat", "raw", "security"];
 
 /// Why some rules of a firewall are unknown.
 #[derive(Debug, thiserror::Error)]
@@ -36,8 +41,46 @@ pub(super) async fn read(
     families: &[Family],
     limit: Duration,
 ) -> (Firewall, Option<FirewallError>) {
+    read_chains(inspector, families, inspector.input_chains(families), limit).await
+}
+
+/// The same for this host as a relay, of which the output chains also matter.
+pub(super) async fn read_of_relay(
+    inspector: &Inspector,
+    limit: Duration,
+) -> (Firewall, Option<FirewallError>) {
+    read_chains(inspector, &Family::BOTH, chains_of_relay(inspector), limit).await
+}
+
+/// As [`Inspector::input_chains`], with the output chains of this host.
+async fn chains_of_relay(inspector: &Inspector) -> io::Result<Vec<Option<Family>>> {
+    let mut chains = inspector.input_chains(&Family::BOTH).await?;
+    let tables = Table::new(TableFamily::Inet, "");
+    for (kind, family) in [
+        (TableFamily::Ip, Some(Family::V4)),
+        (TableFamily::Ip6, Some(Family::V6)),
+        (TableFamily::Inet, None),
+    ] {
+        for (table, chain) in tables.output_chains(kind).await? {
+            if !table.starts_with("weft") {
+                chains
+                    .push(family.filter(|_| {
+                        chain == "OUTPUT" && IPTABLES_TABLES.contains(&table.as_str())
+                    }));
+            }
+        }
+    }
+    Ok(chains)
+}
+
+async fn read_chains(
+    inspector: &Inspector,
+    families: &[Family],
+    chains: impl Future<Output = io::Result<Vec<Option<Family>>>>,
+    limit: Duration,
+) -> (Firewall, Option<FirewallError>) {
     let mut firewall = Firewall::default();
-    let read = timeout(limit, read_into(&mut firewall, inspector, families)).await;
+    let read = timeout(limit, read_into(&mut firewall, inspector, families, chains)).await;
     let read = read.unwrap_or(Err(FirewallError::TimedOut(limit)));
     (firewall, read.err())
 }
@@ -46,8 +89,9 @@ async fn read_into(
     firewall: &mut Firewall,
     inspector: &Inspector,
     families: &[Family],
+    chains: impl Future<Output = io::Result<Vec<Option<Family>>>>,
 ) -> Result<(), FirewallError> {
-    let chains = known_chains(inspector.input_chains(families).await)?;
+    let chains = known_chains(chains.await)?;
     let list = async |line: &str| {
         let listed = output_of(Some(inspector), &Vec::from_iter(line.split(' '))).await;
         listed.map_err(|source| FirewallError::Program {

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -76,12 +76,16 @@ pub(super) struct OwnHost {
     pub(super) setup: HostSetup,
     /// Among the ports of the tunnels, if a network is encrypted.
     pub(super) wireguard_port: Option<u16>,
+    /// The addresses to which it relays.
+    relayed: Vec<SocketAddr>,
 }
 
 /// Runs the checks of the host for `weft doctor`.
 pub async fn check_host(setup: &HostSetup) -> Diagnosis {
     let closed = closed_ports(setup, None);
-    inspect(HostCheckPurpose::Doctor, setup, &closed).await.0
+    inspect(HostCheckPurpose::Doctor, setup, &closed, &[])
+        .await
+        .0
 }
 
 /// Reads the setup of this host, and measures its tunnels.
@@ -148,6 +152,11 @@ impl HostInspector {
         Ok(OwnHost {
             setup,
             wireguard_port,
+            relayed: plan
+                .relayed
+                .iter()
+                .flat_map(|pair| pair.addresses)
+                .collect(),
         })
     }
 
@@ -196,7 +205,7 @@ impl OwnHost {
         &self,
         purpose: HostCheckPurpose,
     ) -> (Diagnosis, Option<HostFacts>) {
-        inspect(purpose, &self.setup, &self.closed_ports()).await
+        inspect(purpose, &self.setup, &self.closed_ports(), &self.relayed).await
     }
 
     /// Returns the ports that no remedy may open.
@@ -233,9 +242,10 @@ async fn inspect(
     purpose: HostCheckPurpose,
     setup: &HostSetup,
     closed: &[Port],
+    relayed: &[SocketAddr],
 ) -> (Diagnosis, Option<HostFacts>) {
     let mut diagnosis = Diagnosis::default();
-    let facts = gather(purpose, setup, &mut diagnosis).await;
+    let facts = gather(purpose, setup, relayed, &mut diagnosis).await;
     match &facts {
         Ok(facts) => diagnosis.findings.extend(facts.findings_with(closed)),
         Err(error) => {
@@ -262,6 +272,7 @@ async fn inspect(
 async fn gather(
     purpose: HostCheckPurpose,
     setup: &HostSetup,
+    relayed: &[SocketAddr],
     diagnosis: &mut Diagnosis,
 ) -> io::Result<HostFacts> {
     let inspector = Inspector::open(None).await?;
@@ -288,7 +299,14 @@ async fn gather(
         HostCheckPurpose::Status => firewall::BRIEF_LIMIT,
         HostCheckPurpose::Doctor => DOCTOR_LIMIT,
     };
-    let (firewall, unread) = firewall::read(&inspector, families, limit).await;
+    let (firewall, unread) = if relayed.is_empty() {
+        firewall::read(&inspector, families, limit).await
+    } else {
+        firewall::read_of_relay(&inspector, limit).await
+    };
+    diagnosis
+        .findings
+        .extend(firewall.relay_findings(setup.port, relayed));
     if let Some(error) = unread {
         let is_fault = matches!(error, FirewallError::TimedOut(_) | FirewallError::Chains(_));
         if is_fault && purpose == HostCheckPurpose::Doctor {

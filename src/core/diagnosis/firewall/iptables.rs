@@ -10,12 +10,13 @@ const CONTINUING: [&str; 9] = [
     "AUDIT", "CONNMARK", "CT", "LOG", "MARK", "NFLOG", "SET", "TCPMSS", "TRACE",
 ];
 /// Matches that have no condition apart from their options.
-const KNOWN_MATCHES: [&str; 8] = [
+const KNOWN_MATCHES: [&str; 9] = [
     "addrtype",
     "comment",
     "conntrack",
     "iprange",
     "multiport",
+    "owner",
     "state",
     "tcp",
     "udp",
@@ -30,6 +31,7 @@ impl Firewall {
                 let table = RuleTable {
                     family: Some(family),
                     inputs: Vec::new(),
+                    outputs: Vec::new(),
                     chains: BTreeMap::new(),
                 };
                 tables.push((name, table));
@@ -40,14 +42,17 @@ impl Firewall {
             match words(line).as_slice() {
                 [chain, policy, ..] if chain.starts_with(':') => {
                     table.chains.insert(chain[1..].to_owned(), Vec::new());
-                    if *chain == ":INPUT" {
-                        let (program, name) = (program.to_owned(), (*name).to_owned());
-                        let owner = FirewallOwner::Iptables {
-                            program,
-                            table: name,
-                        };
-                        (table.inputs).push(("INPUT".to_owned(), owner, *policy == "ACCEPT"));
-                    }
+                    let hooked = match *chain {
+                        ":INPUT" => &mut table.inputs,
+                        ":OUTPUT" => &mut table.outputs,
+                        _ => continue,
+                    };
+                    let (program, name) = (program.to_owned(), (*name).to_owned());
+                    let owner = FirewallOwner::Iptables {
+                        program,
+                        table: name,
+                    };
+                    hooked.push((chain[1..].to_owned(), owner, *policy == "ACCEPT"));
                 }
                 ["-A", chain, options @ ..] => {
                     let rule = read_rule(options, table);
@@ -108,6 +113,9 @@ fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
             }
             "-p" => PacketField::Protocol,
             "-i" => PacketField::Interface,
+            "-o" => PacketField::OutputInterface,
+            "--uid-owner" | "--gid-owner" => PacketField::SocketOwner,
+            "--sport" | "--sports" => PacketField::SourcePort,
             "-s" | "--src-range" => PacketField::Source,
             "-d" | "--dst-range" => PacketField::Destination,
             "--dport" | "--dports" => PacketField::Port,
@@ -119,7 +127,7 @@ fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
             }
         };
         let mut values = options.next()?.to_owned();
-        if field == PacketField::Port {
+        if matches!(field, PacketField::Port | PacketField::SourcePort) {
             values = values.replace(':', "-");
         }
         conditions.push(Condition {

@@ -6,6 +6,7 @@
 mod commands;
 mod iptables;
 mod nftables;
+mod relay;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,14 @@ pub struct IncomingPacket {
     pub source: Option<IpAddr>,
     /// Its destination, if known.
     pub destination: Option<IpAddr>,
+}
+
+/// The packet for which a chain is evaluated.
+#[derive(Clone, Copy)]
+struct CheckedPacket<'a> {
+    headers: &'a IncomingPacket,
+    /// The source port of a relayed packet, which leaves the host as a reply without a socket. `None` for an incoming packet.
+    relay_port: Option<u16>,
 }
 
 /// The tables of one network namespace.
@@ -72,6 +81,8 @@ struct RuleTable {
     family: Option<Family>,
     /// The chains at the input hook, each with its owner and whether its policy accepts.
     inputs: Vec<(String, FirewallOwner, bool)>,
+    /// The same for the output hook.
+    outputs: Vec<(String, FirewallOwner, bool)>,
     chains: BTreeMap<String, Vec<FirewallRule>>,
 }
 
@@ -104,7 +115,11 @@ enum PacketField {
     Family,
     Protocol,
     Port,
+    SourcePort,
     Interface,
+    OutputInterface,
+    /// The user or the group of the sending socket.
+    SocketOwner,
     Source,
     Destination,
     /// The state of the connection, the type of the destination, or the type of the packet.
@@ -119,16 +134,25 @@ struct Outcomes {
     returns: bool,
 }
 
+impl Outcomes {
+    fn may_pass(self, policy_accepts: bool) -> bool {
+        self.accepts || (self.returns && policy_accepts)
+    }
+}
+
 impl Firewall {
     /// Returns the owners of the chains that drop a packet.
     pub fn dropping(&self, packet: &IncomingPacket) -> Vec<FirewallOwner> {
         let mut owners = Vec::new();
-        let tables = self.tables.iter();
-        for table in tables.filter(|it| it.family.is_none_or(|family| family == packet.family)) {
+        let packet = CheckedPacket {
+            headers: packet,
+            relay_port: None,
+        };
+        for table in self.tables_of(packet.headers.family) {
             for (chain, owner, policy_accepts) in &table.inputs {
                 let mut visited = BTreeMap::new();
                 let outcomes = table.run(chain, packet, &mut visited, 0);
-                if outcomes.accepts || (outcomes.returns && *policy_accepts) {
+                if outcomes.may_pass(*policy_accepts) {
                     continue;
                 }
                 owners.push(
@@ -142,6 +166,11 @@ impl Firewall {
             }
         }
         owners
+    }
+
+    fn tables_of(&self, family: Family) -> impl Iterator<Item = &RuleTable> {
+        let tables = self.tables.iter();
+        tables.filter(move |table| table.family.is_none_or(|only| only == family))
     }
 }
 
@@ -176,7 +205,7 @@ impl RuleTable {
     fn run<'a>(
         &'a self,
         chain: &'a str,
-        packet: &IncomingPacket,
+        packet: CheckedPacket<'_>,
         visited: &mut BTreeMap<&'a str, Outcomes>,
         depth: usize,
     ) -> Outcomes {
@@ -237,7 +266,7 @@ impl Condition {
     }
 
     /// Returns `None` if it depends on more than the packet.
-    fn holds(&self, packet: &IncomingPacket) -> Option<bool> {
+    fn holds(&self, packet: CheckedPacket<'_>) -> Option<bool> {
         let mut result = Some(false);
         for value in &self.values {
             match self.field.has(value, packet) {
@@ -251,7 +280,9 @@ impl Condition {
 }
 
 impl PacketField {
-    fn has(self, value: &str, packet: &IncomingPacket) -> Option<bool> {
+    fn has(self, value: &str, checked: CheckedPacket<'_>) -> Option<bool> {
+        let packet = checked.headers;
+        let is_relayed = checked.relay_port.is_some();
         let is = |names: &[&str]| Some(names.iter().any(|it| it.eq_ignore_ascii_case(value)));
         match self {
             Self::Family if packet.family == Family::V4 => is(&["ip", "ipv4"]),
@@ -261,6 +292,9 @@ impl PacketField {
                 _ => is(&["udp", "17", "all", "th"]),
             },
             Self::Port => is_in_range(value, packet.port.number),
+            Self::SourcePort => is_in_range(value, checked.relay_port?),
+            Self::OutputInterface => (is_relayed && value == "lo").then_some(false),
+            Self::SocketOwner => is_relayed.then_some(false),
             Self::Interface => {
                 let Some(name) = &packet.interface else {
                     // The packet comes from another host.
@@ -271,6 +305,14 @@ impl PacketField {
             }
             Self::Source => has_address(value, packet.source?),
             Self::Destination => has_address(value, packet.destination?),
+            Self::Kind if is_relayed => is(&[
+                "established",
+                "confirmed",
+                "assured",
+                "seen-reply",
+                "unicast",
+                "host",
+            ]),
             Self::Kind => is(&["new", "local", "host"]),
             Self::Unknown => None,
         }

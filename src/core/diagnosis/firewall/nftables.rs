@@ -34,21 +34,29 @@ impl Firewall {
                 let rules = chains.entry(text(&rule["chain"]).to_owned()).or_default();
                 rules.extend(read_rule(&rule["expr"], &sets));
             }
-            let is_of_iptables = |chain: &Value| {
-                let mut inputs = self.tables.iter().flat_map(|it| &it.inputs);
-                let is_same = |owner: &FirewallOwner| matches!(owner, FirewallOwner::Iptables { table, .. } if table == name);
-                only.is_some() && chain["name"] == "INPUT" && inputs.any(|it| is_same(&it.1))
-            };
-            let inputs = of_kind("chain").filter(|it| it["hook"] == "input" && !is_of_iptables(it));
-            let inputs = inputs.map(|input| {
-                let chain = [family, name, text(&input["name"])].map(str::to_owned);
-                let accepts = input["policy"] != "drop";
-                (chain[2].clone(), FirewallOwner::Nftables { chain }, accepts)
-            });
-            let inputs = inputs.collect();
+            let mut known = self
+                .tables
+                .iter()
+                .flat_map(|table| table.inputs.iter().chain(&table.outputs));
+            let is_of_iptables = only.is_some() && known.any(|(_, owner, _)| {
+    matches!(owner, FirewallOwner::Iptables { table, .. } if table == name)
+});
+            let [inputs, outputs] =
+                [("input", "INPUT"), ("output", "OUTPUT")].map(|(hook, builtin)| {
+                    of_kind("chain")
+                        .filter(|listed| listed["hook"] == hook)
+                        .filter(|listed| !is_of_iptables || listed["name"] != builtin)
+                        .map(|listed| {
+                            let chain = [family, name, text(&listed["name"])].map(str::to_owned);
+                            let accepts = listed["policy"] != "drop";
+                            (chain[2].clone(), FirewallOwner::Nftables { chain }, accepts)
+                        })
+                        .collect::<Vec<_>>()
+                });
             self.tables.push(RuleTable {
                 family: only,
                 inputs,
+                outputs,
                 chains,
             });
         }
@@ -68,6 +76,8 @@ fn read_rule(statements: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
                 let mut read = read_match(&test["left"], &test["right"], sets);
                 match (text(&test["op"]), read.last_mut()) {
                     ("==" | "in", _) | (_, None) => {}
+                    // Without a socket, every comparison of its owner is false.
+                    (_, Some(last)) if last.field == PacketField::SocketOwner => {}
                     ("!=", Some(last)) => last.is_negated = true,
                     (_, Some(last)) => *last = Condition::unknown(),
                 }
@@ -116,6 +126,9 @@ fn read_match(left: &Value, right: &Value, sets: &NamedSets<'_>) -> Vec<Conditio
         ("meta", "nfproto" | "protocol") => PacketField::Family,
         ("meta", "l4proto") | ("payload", "protocol" | "nexthdr") => PacketField::Protocol,
         ("meta", "iif" | "iifname") => PacketField::Interface,
+        ("meta", "oif" | "oifname") => PacketField::OutputInterface,
+        ("meta", "skuid" | "skgid") => PacketField::SocketOwner,
+        ("payload", "sport") => PacketField::SourcePort,
         ("payload", "dport") => PacketField::Port,
         ("payload", "saddr") => PacketField::Source,
         ("payload", "daddr") => PacketField::Destination,

@@ -89,6 +89,26 @@ fn sets_and_verdict_maps_are_read_and_names_are_quoted() {
     );
 }
 
+#[test]
+fn relayed_packet_is_a_reply_without_a_socket() {
+    for (accepted, is_dropped) in [
+        ("-m conntrack --ctstate ESTABLISHED", false),
+        ("-p udp -m udp --sport 9338", false),
+        ("-o eth0", false),
+        ("-o lo", true),
+        ("-p udp -m udp --dport 9338", true),
+        ("-m owner --uid-owner 0", true),
+    ] {
+        let saved = format!("*filter\n:OUTPUT DROP [0:0]\n-A OUTPUT {accepted} -j ACCEPT");
+        let mut firewall = Firewall::default();
+        firewall.add_iptables("iptables", Family::V4, &saved);
+
+        let findings = firewall.relay_findings(9338, &["192.0.2.2:61000".parse().unwrap()]);
+
+        assert_eq!(findings.len(), usize::from(is_dropped), "{accepted}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         rng_seed: proptest::test_runner::RngSeed::Fixed(1),

@@ -217,12 +217,27 @@ impl Table {
         &self,
         family: TableFamily,
     ) -> io::Result<Vec<(String, String)>> {
-        let (all, input) = (Attributes::default(), libc::NF_INET_LOCAL_IN.to_be_bytes());
+        self.chains_at(libc::NF_INET_LOCAL_IN, family).await
+    }
+
+    /// The same for outgoing packets.
+    #[doc(hidden)]
+    pub async fn output_chains(&self, family: TableFamily) -> io::Result<Vec<(String, String)>> {
+        self.chains_at(libc::NF_INET_LOCAL_OUT, family).await
+    }
+
+    async fn chains_at(
+        &self,
+        hook_number: i32,
+        family: TableFamily,
+    ) -> io::Result<Vec<(String, String)>> {
+        let all = Attributes::default();
         let request = netlink::request(libc::NFT_MSG_GETCHAIN, libc::NLM_F_DUMP, family, &all);
         let listed = self.exchange(&request).await?;
         let names = listed.iter().filter_map(|chain| {
             let hook = netlink::attribute(chain, NFTA_CHAIN_HOOK)?;
-            netlink::attribute(hook, NFTA_HOOK_HOOKNUM).filter(|it| *it == input)?;
+            netlink::attribute(hook, NFTA_HOOK_HOOKNUM)
+                .filter(|number| *number == hook_number.to_be_bytes())?;
             let name = |kind| netlink::text(chain, kind).map(str::to_owned);
             name(NFTA_TABLE).zip(name(NFTA_CHAIN_NAME))
         });
