@@ -1,13 +1,13 @@
 //! The functions of Weft between two hosts that need a relay.
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Observation, Sandbox, until};
+use cluster_tests::cluster::{Cluster, Observation, Sandbox, Site, until};
 
 use super::{
     HOME, OFFICE, OUTSIDER, RELAY, connect_homes, start_relayed, until_healthy, until_printed,
 };
 use crate::{
-    Traffic,
+    Traffic, WEFT,
     encryption::{tcp_connection, transfer},
     servers::{Backend, addresses, connect, echo, failure, set_labels, until_served_by, weft},
 };
@@ -106,12 +106,71 @@ async fn flushed_rules_are_restored_and_a_small_uplink_carries_tcp() -> anyhow::
         .await?;
         home.until_reaches(&office).await?;
     }
-    // As with PPPoE.
-    cluster.site(HOME)?.set_uplink_mtu(1_492)?;
+    cluster.site(HOME)?.set_uplink_mtu(1_280)?;
+    cluster.site(OFFICE)?.set_uplink_mtu(1_400)?;
+    for at in [RELAY, HOME, OFFICE] {
+        // As on a wire, datagrams travel one by one.
+        cluster.host(at)?.shell("ip link set u0 gso_max_segs 1")?;
+    }
 
     for (from, to) in [(&home, &office), (&office, &home)] {
         transfer(&mut tcp_connection(from, to).await?).await?;
     }
+    until_healthy(&cluster).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn relay_sends_from_the_address_that_each_receiver_uses() -> anyhow::Result<()> {
+    let sites = [
+        Site::Public,
+        Site::with_random_ports(1),
+        Site::with_random_ports(2),
+    ];
+    let mut cluster = Cluster::start_in(WEFT, &sites, 2).await?;
+    let first = cluster.site(RELAY)?.public_address();
+    let second = "203.0.113.9";
+    cluster
+        .host(RELAY)?
+        .shell(&format!("ip address add {second}/28 dev u0"))?;
+    cluster.add()?;
+    cluster[OFFICE].listen_by_default();
+    let port = cluster[RELAY].address().port();
+    cluster.site(OFFICE)?.provider().shell(&format!(
+        "nft 'table ip second {{
+            chain target {{ type nat hook prerouting priority -100; ip daddr {first} udp dport {port} dnat to {second}; }}
+            chain others {{ type filter hook prerouting priority -300; ip saddr {first} udp sport {port} drop; }}
+        }}'"
+    ))?;
+
+    cluster.join_at(OFFICE, RELAY).await?;
+
+    cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
+    connect_homes(&cluster).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn copies_pass_as_replies_and_doctor_names_a_chain_that_drops_them() -> anyhow::Result<()> {
+    let cluster = start_relayed().await?;
+    let (home, office) = connect_homes(&cluster).await?;
+    let relay = cluster.host(RELAY)?;
+    let port = cluster[RELAY].address().port();
+
+    relay.shell("nft 'table ip own { chain out { type filter hook output priority 0; ct state untracked drop; }; }'")?;
+    home.until_reaches(&office).await?;
+
+    relay.shell(&format!(
+        "nft 'add rule ip own out meta skuid 0 accept; add rule ip own out udp sport {port} drop'"
+    ))?;
+    let printed = cluster[RELAY].run_line("doctor").await?.stdout;
+    let remedy = format!("nft insert rule ip own out udp sport {port} accept");
+    ensure!(printed.contains(&remedy), "{printed}");
+
+    relay.shell(&remedy)?;
+    home.until_reaches(&office).await?;
     until_healthy(&cluster).await?;
     cluster.end().await
 }

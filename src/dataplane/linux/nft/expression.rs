@@ -28,7 +28,9 @@ const NFTA_DUP_SREG_DEV: u16 = 2;
 const NFTA_DYNSET_SET_NAME: u16 = 1;
 const NFTA_DYNSET_OP: u16 = 3;
 const NFTA_DYNSET_SREG_KEY: u16 = 4;
+const NFTA_DYNSET_SREG_DATA: u16 = 5;
 const NFTA_DYNSET_EXPR: u16 = 7;
+pub(super) const NFT_DYNSET_OP_DELETE: i32 = 2;
 const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_FIB_DREG: u16 = 1;
@@ -159,6 +161,12 @@ pub(super) enum Expression {
     AddToSet(String),
     /// The same with a counter for each key.
     CountInSet(String),
+    /// Applies one of `NFT_DYNSET_OP_*` to the entry for the key in the first register.
+    ChangeMap {
+        map: String,
+        operation: i32,
+        value: Register,
+    },
     /// One of `NFT_REJECT_*`. An ICMP error has the code 3: "administratively prohibited" for `ICMPX`, else "port unreachable".
     Reject(i32),
     Counter,
@@ -274,6 +282,17 @@ impl Expression {
                     data = data.nested(NFTA_DYNSET_EXPR, &Self::Counter.encode());
                 }
                 ("dynset", data)
+            }
+            Self::ChangeMap {
+                map,
+                operation,
+                value,
+            } => {
+                let data = data
+                    .text(NFTA_DYNSET_SET_NAME, map)
+                    .number(NFTA_DYNSET_OP, *operation as u32)
+                    .number(NFTA_DYNSET_SREG_KEY, first);
+                ("dynset", data.number(NFTA_DYNSET_SREG_DATA, value.number()))
             }
             Self::Reject(kind) => {
                 let code = libc::NFT_REJECT_ICMPX_ADMIN_PROHIBITED as u8;

@@ -3,10 +3,10 @@
 use nix::libc;
 
 use super::{
-    Address, Operand, Protocol, Set, TableFamily, Value,
+    Address, Map, Operand, Protocol, Set, TableFamily, Value,
     expression::{
-        Expression, Field, Header, NFTA_FIB_F_DADDR, NFTA_FIB_F_IIF, NFTA_FIB_F_SADDR, Register,
-        Source,
+        Expression, Field, Header, NFT_DYNSET_OP_DELETE, NFTA_FIB_F_DADDR, NFTA_FIB_F_IIF,
+        NFTA_FIB_F_SADDR, Register, Source,
     },
     netlink::Attributes,
     operand::{self, constant},
@@ -179,6 +179,45 @@ impl Rule {
     pub(in crate::linux) fn count_in<T: Value>(self, set: &Set<T>, operand: Operand<T>) -> Self {
         let loaded = self.load(operand);
         loaded.then(Expression::CountInSet(set.name.clone()))
+    }
+
+    /// `update @map { key : value }`, for a map with expiring entries. An existing entry is renewed, and keeps its value.
+    pub(in crate::linux) fn update_in<K: Value, V: Value>(
+        self,
+        map: &Map<K, V>,
+        key: Operand<K>,
+        value: Operand<V>,
+    ) -> Self {
+        self.change_map(libc::NFT_DYNSET_OP_UPDATE, map, key, value)
+    }
+
+    /// `delete @map { key : value }`, for such a map. The kernel requires the value, and ignores it.
+    pub(in crate::linux) fn delete_from<K: Value, V: Value>(
+        self,
+        map: &Map<K, V>,
+        key: Operand<K>,
+        value: Operand<V>,
+    ) -> Self {
+        self.change_map(NFT_DYNSET_OP_DELETE, map, key, value)
+    }
+
+    fn change_map<K: Value, V: Value>(
+        self,
+        operation: i32,
+        map: &Map<K, V>,
+        key: Operand<K>,
+        mut value: Operand<V>,
+    ) -> Self {
+        // `nft` reads a register with less than 16 bytes correctly only at a multiple of 16.
+        let start = K::LENGTH.next_multiple_of(16);
+        for (_, register) in &mut value.loads {
+            register.0 += start;
+        }
+        self.load(key).load(value).then(Expression::ChangeMap {
+            map: map.name.clone(),
+            operation,
+            value: Register(start),
+        })
     }
 
     /// `meta l4proto tcp reject with tcp reset`
@@ -392,6 +431,24 @@ impl Rule {
     /// `udp dport set operand`. The rule must also check the protocol.
     pub(in crate::linux) fn set_udp_destination_port(self, port: Operand<u16>) -> Self {
         self.set_port(Protocol::UDP, 2, port)
+    }
+
+    /// `@th,offset set value`, with a correction of the checksum of ICMP. The rule must also check the protocol.
+    pub(in crate::linux) fn set_icmp_bytes<T: Value>(self, offset: u32, value: Operand<T>) -> Self {
+        let header = libc::NFT_PAYLOAD_TRANSPORT_HEADER;
+        self.load(value)
+            .store::<T>(header, offset, Register::FIRST, Some(2))
+    }
+
+    /// `@th,offset set word`, without a correction of any checksum.
+    pub(in crate::linux) fn overwrite_transport_word(
+        self,
+        offset: u32,
+        word: Operand<u16>,
+    ) -> Self {
+        let header = libc::NFT_PAYLOAD_TRANSPORT_HEADER;
+        self.load(word)
+            .store::<u16>(header, offset, Register::FIRST, None)
     }
 
     /// `meta pkttype set host`: the host accepts a frame that arrived with another destination MAC address.

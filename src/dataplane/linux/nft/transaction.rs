@@ -198,12 +198,7 @@ impl<'a> Transaction<'a> {
 
     /// Creates an empty set or map, unless it exists.
     pub fn add_set<K: Value, V: Value>(&mut self, set: &Map<K, V>) -> &mut Self {
-        self.add_set_with(
-            set,
-            if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 },
-            None,
-            None,
-        )
+        self.add_set_with(set, 0, None, None)
     }
 
     /// Creates an empty set to which rules add elements, unless it exists.
@@ -220,10 +215,10 @@ impl<'a> Transaction<'a> {
         self.add_set_with(set, libc::NFT_SET_EVAL, None, Some(size))
     }
 
-    /// The same for a set with elements that expire after this time.
-    pub(in crate::linux) fn add_expiring_set<K: Value>(
+    /// The same for a set or map with elements that expire after this time.
+    pub(in crate::linux) fn add_expiring_set<K: Value, V: Value>(
         &mut self,
-        set: &Set<K>,
+        set: &Map<K, V>,
         timeout: Duration,
     ) -> &mut Self {
         self.add_set_with(
@@ -241,6 +236,7 @@ impl<'a> Transaction<'a> {
         timeout: Option<Duration>,
         size: Option<u32>,
     ) -> &mut Self {
+        let flags = flags | if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 };
         let mut attributes = (self.table.attributes())
             .text(NFTA_SET_NAME, &set.name)
             .number(NFTA_SET_FLAGS, flags as u32)

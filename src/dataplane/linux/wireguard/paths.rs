@@ -5,6 +5,8 @@
 //! node   output      from WireGuard to ANCHOR:P  → from port P to the selected path
 //!        prerouting  WireGuard's header, to P    → from ANCHOR:P to WireGuard
 //! relay  prerouting  from one address of a pair  → a copy to the other one, from the port of gossip
+//!        copies      such a copy                 → from the address to which its receiver sends, as a reply
+//!        output      "too big" about a copy      → to the sender of the original
 //! ```
 //!
 //! The host's firewall and its connection tracking lie between the two rules of a node, and see one constant flow. The relay sends a
@@ -16,6 +18,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use tokio::{sync::Notify, task::JoinSet};
@@ -23,14 +26,18 @@ use tokio::{sync::Notify, task::JoinSet};
 use crate::{
     DataplaneError,
     core::{
-        paths::{PROBE_PREFIX, PathPlan},
+        model::Family,
+        paths::{BIND_PREFIX, PROBE_PREFIX, PathPlan},
         wire::codec,
     },
     linux::{
         nft::{
             Address, Chain, Hook, InterfaceName, Map, Protocol, Rule, Set, Table, TableFamily,
             Transaction, Value,
-            operand::{self, destination, destination_port, source, source_port},
+            operand::{
+                self, constant, destination, destination_port, source, source_port,
+                transport_header,
+            },
             typed,
         },
         refused,
@@ -44,6 +51,8 @@ const FORMAT: u8 = 1;
 
 /// After reassembly, and before connection tracking.
 const PREROUTING: Chain = Chain::filter("prerouting", Hook::Prerouting, -300);
+/// Before connection tracking and the firewall of the host.
+const COPIES: Chain = Chain::route("copies", -310);
 /// After the firewall of the host.
 const OUTPUT: Chain = Chain::route("output", 300);
 /// After masquerading.
@@ -51,8 +60,18 @@ const POSTROUTING: Chain = Chain::filter("postrouting", Hook::Postrouting, 300);
 
 /// The position of the payload from the start of the UDP header.
 const PAYLOAD: u32 = 8;
+/// The type and the code of the ICMP error about a large packet, its type in ICMPv6, and the position of its checksum.
+const ICMP_UNREACHABLE: u8 = 3;
+const ICMP_FRAGMENTATION_NEEDED: u8 = 4;
+const ICMPV6_TOO_BIG: u8 = 2;
+const ICMP_CHECKSUM: u32 = 2;
+/// Positions of 16-bit words in that error for IPv4: an unused one, and the checksum of the quoted header.
+const ICMP_UNUSED: u32 = 4;
+const QUOTED_CHECKSUM: u32 = 18;
 /// The value `untracked` of `ct state`.
 const UNTRACKED: u32 = 64;
+/// Time without a packet from a source after which the relay forgets the address to which it sends.
+const LOCAL_EXPIRES_AFTER: Duration = Duration::from_mins(10);
 
 /// The UDP ports of this node.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +96,8 @@ struct FamilyTable {
     /// The parts that this process has written, and their number of rules.
     written: Option<(RuleParts, usize)>,
     listener: Option<JoinSet<()>>,
+    /// Whether the kernel is known to have zones of connection tracking.
+    has_zones: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,6 +113,7 @@ impl PathRules {
             table: Table::new(family, TABLE),
             written: None,
             listener: None,
+            has_zones: false,
         };
         Self {
             file: plan_file(namespaces),
@@ -158,6 +180,20 @@ fn store(file: &Path, plan: &PathPlan) -> io::Result<()> {
 }
 
 impl FamilyTable {
+    /// Returns whether the kernel accepts [`track`]. Otherwise the copies stay untracked.
+    async fn has_zones(&mut self) -> bool {
+        if !self.has_zones {
+            let table = Table::new(self.table.family, "weft-paths-check");
+            let mut trial = table.transaction();
+            trial
+                .reset_table()
+                .add_chain(&COPIES)
+                .add_rule(&COPIES, track(udp()));
+            self.has_zones = trial.check().await.is_ok();
+        }
+        self.has_zones
+    }
+
     async fn reconcile<A: Address + Copy>(
         &mut self,
         plan: &PathPlan,
@@ -179,14 +215,15 @@ impl FamilyTable {
         }
         let count = self.table.rule_count().await?;
         let has_rules = written == Some((parts, count));
+        let has_zones = parts.relays && self.has_zones().await;
         // Replacing the table would unregister its hooks, and lose packets.
         let mut update = self.table.transaction();
         if count > 0 && sets.write(&mut update, Some(&self.table)).await.is_ok() {
             if !has_rules {
-                for chain in [&PREROUTING, &OUTPUT, &POSTROUTING] {
-                    update.flush_chain(chain);
+                for chain in [&PREROUTING, &COPIES, &OUTPUT, &POSTROUTING] {
+                    update.add_chain(chain).flush_chain(chain);
                 }
-                sets.add_rules(&mut update, parts, ports);
+                sets.add_rules(&mut update, parts, ports, has_zones);
             }
             if update.commit().await.is_ok() {
                 self.written = Some((
@@ -204,10 +241,11 @@ impl FamilyTable {
         reset
             .reset_table()
             .add_chain(&PREROUTING)
+            .add_chain(&COPIES)
             .add_chain(&OUTPUT)
             .add_chain(&POSTROUTING);
         sets.write(&mut reset, None).await?;
-        sets.add_rules(&mut reset, parts, ports);
+        sets.add_rules(&mut reset, parts, ports, has_zones);
         reset.commit().await?;
         self.written = Some((parts, reset.rule_count()));
         Ok(())
@@ -228,18 +266,22 @@ impl<K: Value + Copy, V: Value + Copy> FilledMap<K, V> {
         }
     }
 
-    /// Adds the differences from the `actual` table, or without one creates the map.
+    /// Adds the differences from the `actual` table, and creates the map if it is missing.
     async fn write(
         &self,
         transaction: &mut Transaction<'_>,
         actual: Option<&Table>,
     ) -> io::Result<()> {
         let actual = match actual {
-            Some(table) => table.entries(&self.map).await?,
-            None => {
+            Some(table) => table.entries(&self.map).await,
+            None => Err(io::ErrorKind::NotFound.into()),
+        };
+        let actual = match actual {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 transaction.add_set(&self.map);
                 Vec::new()
             }
+            entries => entries?,
         };
         let index = |elements: &[(K, V)]| -> BTreeMap<_, _> {
             let encoded = |&(key, value): &(K, V)| ((key.encode(), value.encode()), (key, value));
@@ -271,6 +313,10 @@ struct PathSets<A> {
     /// For each source of a relayed pair: the address and the port of the other one.
     peers: FilledMap<(A, u16), A>,
     peer_ports: FilledMap<(A, u16), u16>,
+    /// The keys of these two maps.
+    sources: FilledMap<(A, u16), ()>,
+    /// For each of them, the address of this host to which it sends. The kernel fills this map.
+    locals: Map<(A, u16), A>,
 }
 
 impl<A: Address + Copy> PathSets<A> {
@@ -283,6 +329,8 @@ impl<A: Address + Copy> PathSets<A> {
             path_ports: FilledMap::new("path_ports"),
             peers: FilledMap::new("peers"),
             peer_ports: FilledMap::new("peer_ports"),
+            sources: FilledMap::new("sources"),
+            locals: Map::new("locals"),
         };
         for redirect in plan.tunnels.values().filter_map(|tunnel| tunnel.redirect) {
             let port = redirect.port;
@@ -298,6 +346,7 @@ impl<A: Address + Copy> PathSets<A> {
         for pair in &plan.relayed {
             let [one, other] = pair.addresses.map(split);
             for (from, (address, port)) in [one.zip(other), other.zip(one)].into_iter().flatten() {
+                sets.sources.elements.push((from, ()));
                 sets.peers.elements.push((from, address));
                 sets.peer_ports.elements.push((from, port));
             }
@@ -315,11 +364,23 @@ impl<A: Address + Copy> PathSets<A> {
         self.anchors.write(transaction, actual).await?;
         self.paths.write(transaction, actual).await?;
         self.path_ports.write(transaction, actual).await?;
+        self.sources.write(transaction, actual).await?;
         self.peers.write(transaction, actual).await?;
         self.peer_ports.write(transaction, actual).await
     }
 
-    fn add_rules(&self, transaction: &mut Transaction<'_>, parts: RuleParts, ports: PathPorts) {
+    fn add_rules(
+        &self,
+        transaction: &mut Transaction<'_>,
+        parts: RuleParts,
+        ports: PathPorts,
+        has_zones: bool,
+    ) {
+        let copies = || {
+            udp()
+                .if_equal(source_port(), ports.gossip)
+                .if_equal(operand::connection_state(), UNTRACKED)
+        };
         if parts.redirects {
             // A relay trusts the port of a pair, which is free while the daemon is away.
             let of_pair = || udp().if_in(source_port(), &self.ports.map);
@@ -336,16 +397,23 @@ impl<A: Address + Copy> PathSets<A> {
         }
         if parts.relays {
             let to_relay = || udp().if_equal(destination_port(), ports.gossip);
-            let probe = to_relay().if_equal(operand::transport_header(PAYLOAD), [PROBE_PREFIX]);
+            self.learn_locals(transaction, to_relay());
+            let probe = to_relay().if_equal(transport_header(PAYLOAD), [PROBE_PREFIX]);
             for packets in [if_wireguard(to_relay()), probe] {
                 transaction.add_rule(&PREROUTING, self.relay(packets, ports));
             }
+            let receiver = || destination::<A>().and(destination_port());
+            transaction.add_rule(&COPIES, copies().set_source(receiver().map(&self.locals)));
+            if has_zones {
+                transaction.add_rule(
+                    &COPIES,
+                    track(copies().if_in(receiver(), &self.sources.map)),
+                );
+            }
+            transaction.add_rule(&OUTPUT, self.return_too_big(ports));
         }
         // A condition on the connection also makes the kernel reassemble fragments, of which only the first has ports.
-        let copies = udp()
-            .if_equal(source_port(), ports.gossip)
-            .if_equal(operand::connection_state(), UNTRACKED);
-        transaction.add_rule(&OUTPUT, copies.count());
+        transaction.add_rule(&OUTPUT, copies().count());
     }
 
     fn redirect_outgoing(&self, ports: PathPorts) -> Rule {
@@ -366,6 +434,67 @@ impl<A: Address + Copy> PathSets<A> {
             .set_destination_port(Protocol::UDP, ports.wireguard)
     }
 
+    /// Fills `locals`. Each packet renews an entry, and a bind replaces it.
+    fn learn_locals(&self, transaction: &mut Transaction<'_>, to_relay: Rule) {
+        let sender = || source::<A>().and(source_port());
+        let bound = to_relay
+            .if_in(sender(), &self.sources.map)
+            .if_destination_is_local();
+        let binds = bound
+            .clone()
+            .if_equal(transport_header(PAYLOAD), [BIND_PREFIX]);
+        transaction
+            .add_expiring_set(&self.locals, LOCAL_EXPIRES_AFTER)
+            .add_rule(
+                &PREROUTING,
+                binds.delete_from(&self.locals, sender(), destination()),
+            )
+            .add_rule(
+                &PREROUTING,
+                bound.update_in(&self.locals, sender(), destination()),
+            );
+    }
+
+    /// Turns the ICMP error that this host sends to itself about a large copy into one about the original.
+    ///
+    /// The kernel fragments a copy only if the original has arrived in fragments that fit, so the sender must learn the MTU. `dup`
+    /// sets "don't fragment", and recent kernels let no rule clear it.
+    fn return_too_big(&self, ports: PathPorts) -> Rule {
+        let (errors, quoted) = match A::FAMILY {
+            Family::V4 => {
+                let unreachable = Rule::new().if_icmp(Family::V4, ICMP_UNREACHABLE);
+                (
+                    unreachable.if_equal(transport_header(1), [ICMP_FRAGMENTATION_NEEDED]),
+                    QuotedOffsets::V4,
+                )
+            }
+            Family::V6 => (
+                Rule::new().if_icmp(Family::V6, ICMPV6_TOO_BIG),
+                QuotedOffsets::V6,
+            ),
+        };
+        let address = transport_header::<A>;
+        let port = transport_header::<u16>;
+        let from = || address(quoted.source).and(port(quoted.source_port));
+        let to = || address(quoted.destination).and(port(quoted.destination_port));
+        let mut rule = errors
+            .if_equal(transport_header(quoted.protocol), Protocol::UDP)
+            .if_equal(port(quoted.source_port), ports.gossip)
+            .set_icmp_bytes(quoted.source_port, to().map(&self.peer_ports.map));
+        if A::FAMILY == Family::V4 {
+            rule = move_quoted_checksum(rule);
+        }
+        rule = rule
+            .set_icmp_bytes(quoted.source, to().map(&self.peers.map))
+            .set_icmp_bytes(quoted.destination, from().map(&self.locals));
+        if A::FAMILY == Family::V4 {
+            rule = restore_quoted_checksum(rule);
+        }
+        rule.set_icmp_bytes(quoted.destination_port, constant(ports.gossip))
+            .set_source(address(quoted.destination))
+            .set_destination(address(quoted.source))
+    }
+
     /// The first lookup ends the rule for any other source, before the packet is changed.
     fn relay(&self, packets: Rule, ports: PathPorts) -> Rule {
         packets
@@ -380,11 +509,58 @@ impl<A: Address + Copy> PathSets<A> {
     }
 }
 
+/// The positions of the fields of the UDP packet that an ICMP error quotes, from the start of the ICMP header.
+struct QuotedOffsets {
+    protocol: u32,
+    source: u32,
+    destination: u32,
+    source_port: u32,
+    destination_port: u32,
+}
+
+impl QuotedOffsets {
+    const V4: Self = Self {
+        protocol: 17,
+        source: 20,
+        destination: 24,
+        source_port: 28,
+        destination_port: 30,
+    };
+    const V6: Self = Self {
+        protocol: 14,
+        source: 16,
+        destination: 32,
+        source_port: 48,
+        destination_port: 50,
+    };
+}
+
+/// Moves the checksum of a quoted IPv4 header to the position of ICMP's, the only one that recent kernels correct. A NAT may drop
+/// the error if the quoted checksum is wrong. A valid header has a constant sum, so the checksum of ICMP stays valid.
+fn move_quoted_checksum(errors: Rule) -> Rule {
+    errors
+        .overwrite_transport_word(ICMP_UNUSED, transport_header(ICMP_CHECKSUM))
+        .overwrite_transport_word(ICMP_CHECKSUM, transport_header(QUOTED_CHECKSUM))
+}
+
+/// Reverses [`move_quoted_checksum`].
+fn restore_quoted_checksum(errors: Rule) -> Rule {
+    errors
+        .overwrite_transport_word(QUOTED_CHECKSUM, transport_header(ICMP_CHECKSUM))
+        .overwrite_transport_word(ICMP_CHECKSUM, transport_header(ICMP_UNUSED))
+        .overwrite_transport_word(ICMP_UNUSED, constant(0))
+}
+
+/// `dup` marks a copy as untracked. Setting the default zone undoes that, so a firewall sees a reply to the receiver's bind.
+fn track(copies: Rule) -> Rule {
+    copies.set_original_zone(constant(0))
+}
+
 fn udp() -> Rule {
     Rule::new().if_equal(operand::protocol(), Protocol::UDP)
 }
 
 /// The type of a WireGuard message is followed by three zero bytes.
 fn if_wireguard(packets: Rule) -> Rule {
-    packets.if_equal(operand::transport_header(PAYLOAD + 1), [0; 3])
+    packets.if_equal(transport_header(PAYLOAD + 1), [0; 3])
 }
