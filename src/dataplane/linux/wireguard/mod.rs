@@ -6,6 +6,7 @@
 mod kernel;
 pub(super) mod paths;
 mod routes;
+mod too_big;
 mod userspace;
 
 use std::{

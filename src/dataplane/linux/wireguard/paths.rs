@@ -23,10 +23,10 @@ use std::{
 
 use tokio::{sync::Notify, task::JoinSet};
 
+use super::too_big;
 use crate::{
     DataplaneError,
     core::{
-        model::Family,
         paths::{BIND_PREFIX, PROBE_PREFIX, PathPlan},
         wire::codec,
     },
@@ -60,14 +60,6 @@ const POSTROUTING: Chain = Chain::filter("postrouting", Hook::Postrouting, 300);
 
 /// The position of the payload from the start of the UDP header.
 const PAYLOAD: u32 = 8;
-/// The type and the code of the ICMP error about a large packet, its type in ICMPv6, and the position of its checksum.
-const ICMP_UNREACHABLE: u8 = 3;
-const ICMP_FRAGMENTATION_NEEDED: u8 = 4;
-const ICMPV6_TOO_BIG: u8 = 2;
-const ICMP_CHECKSUM: u32 = 2;
-/// Positions of 16-bit words in that error for IPv4: an unused one, and the checksum of the quoted header.
-const ICMP_UNUSED: u32 = 4;
-const QUOTED_CHECKSUM: u32 = 18;
 /// The value `untracked` of `ct state`.
 const UNTRACKED: u32 = 64;
 /// Time without a packet from a source after which the relay forgets the address to which it sends.
@@ -410,7 +402,13 @@ impl<A: Address + Copy> PathSets<A> {
                     track(copies().if_in(receiver(), &self.sources.map)),
                 );
             }
-            transaction.add_rule(&OUTPUT, self.return_too_big(ports));
+            let errors = too_big::return_to_sender(
+                ports.gossip,
+                &self.peers.map,
+                &self.peer_ports.map,
+                &self.locals,
+            );
+            transaction.add_rule(&OUTPUT, errors);
         }
         // A condition on the connection also makes the kernel reassemble fragments, of which only the first has ports.
         transaction.add_rule(&OUTPUT, copies().count());
@@ -455,46 +453,6 @@ impl<A: Address + Copy> PathSets<A> {
             );
     }
 
-    /// Turns the ICMP error that this host sends to itself about a large copy into one about the original.
-    ///
-    /// The kernel fragments a copy only if the original has arrived in fragments that fit, so the sender must learn the MTU. `dup`
-    /// sets "don't fragment", and recent kernels let no rule clear it.
-    fn return_too_big(&self, ports: PathPorts) -> Rule {
-        let (errors, quoted) = match A::FAMILY {
-            Family::V4 => {
-                let unreachable = Rule::new().if_icmp(Family::V4, ICMP_UNREACHABLE);
-                (
-                    unreachable.if_equal(transport_header(1), [ICMP_FRAGMENTATION_NEEDED]),
-                    QuotedOffsets::V4,
-                )
-            }
-            Family::V6 => (
-                Rule::new().if_icmp(Family::V6, ICMPV6_TOO_BIG),
-                QuotedOffsets::V6,
-            ),
-        };
-        let address = transport_header::<A>;
-        let port = transport_header::<u16>;
-        let from = || address(quoted.source).and(port(quoted.source_port));
-        let to = || address(quoted.destination).and(port(quoted.destination_port));
-        let mut rule = errors
-            .if_equal(transport_header(quoted.protocol), Protocol::UDP)
-            .if_equal(port(quoted.source_port), ports.gossip)
-            .set_icmp_bytes(quoted.source_port, to().map(&self.peer_ports.map));
-        if A::FAMILY == Family::V4 {
-            rule = move_quoted_checksum(rule);
-        }
-        rule = rule
-            .set_icmp_bytes(quoted.source, to().map(&self.peers.map))
-            .set_icmp_bytes(quoted.destination, from().map(&self.locals));
-        if A::FAMILY == Family::V4 {
-            rule = restore_quoted_checksum(rule);
-        }
-        rule.set_icmp_bytes(quoted.destination_port, constant(ports.gossip))
-            .set_source(address(quoted.destination))
-            .set_destination(address(quoted.source))
-    }
-
     /// The first lookup ends the rule for any other source, before the packet is changed.
     fn relay(&self, packets: Rule, ports: PathPorts) -> Rule {
         packets
@@ -507,48 +465,6 @@ impl<A: Address + Copy> PathSets<A> {
             .duplicate_to_destination::<A>()
             .drop()
     }
-}
-
-/// The positions of the fields of the UDP packet that an ICMP error quotes, from the start of the ICMP header.
-struct QuotedOffsets {
-    protocol: u32,
-    source: u32,
-    destination: u32,
-    source_port: u32,
-    destination_port: u32,
-}
-
-impl QuotedOffsets {
-    const V4: Self = Self {
-        protocol: 17,
-        source: 20,
-        destination: 24,
-        source_port: 28,
-        destination_port: 30,
-    };
-    const V6: Self = Self {
-        protocol: 14,
-        source: 16,
-        destination: 32,
-        source_port: 48,
-        destination_port: 50,
-    };
-}
-
-/// Moves the checksum of a quoted IPv4 header to the position of ICMP's, the only one that recent kernels correct. A NAT may drop
-/// the error if the quoted checksum is wrong. A valid header has a constant sum, so the checksum of ICMP stays valid.
-fn move_quoted_checksum(errors: Rule) -> Rule {
-    errors
-        .overwrite_transport_word(ICMP_UNUSED, transport_header(ICMP_CHECKSUM))
-        .overwrite_transport_word(ICMP_CHECKSUM, transport_header(QUOTED_CHECKSUM))
-}
-
-/// Reverses [`move_quoted_checksum`].
-fn restore_quoted_checksum(errors: Rule) -> Rule {
-    errors
-        .overwrite_transport_word(QUOTED_CHECKSUM, transport_header(ICMP_CHECKSUM))
-        .overwrite_transport_word(ICMP_CHECKSUM, transport_header(ICMP_UNUSED))
-        .overwrite_transport_word(ICMP_UNUSED, constant(0))
 }
 
 /// `dup` marks a copy as untracked. Setting the default zone undoes that, so a firewall sees a reply to the receiver's bind.
