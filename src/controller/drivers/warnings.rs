@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkId, NodeId},
-    overlay::{Tunnel, TunnelFault},
+    overlay::{Tunnel, TunnelFault, TunnelSettings},
 };
 use weft_dataplane::WIREGUARD_INTERFACE;
 use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
@@ -144,9 +144,13 @@ impl WarningNames {
             ),
             TunnelFault::PathMtu { path, network } => (
                 format!("{own} → {peer}: tunnel packets of more than {path} bytes do not arrive"),
-                format!(
-                    "raise the MTU of the path or update the networks with --option mtu={network}"
-                ),
+                if *network < TunnelSettings::MTU_MIN {
+                    "raise the MTU of the path".to_owned()
+                } else {
+                    format!(
+                        "raise the MTU of the path or update the networks with --option mtu={network}"
+                    )
+                },
             ),
         };
         let fault = FaultCode::Tunnel.warning(FaultSubject::Nodes(vec![tunnel.node]), message);
