@@ -57,7 +57,7 @@ impl ContainerLists {
                     }
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     Err(error) => {
-                        failure = Some(format!("cannot read {}: {error}", path.display()))
+                        failure = Some(format!("cannot read {}: {error}", path.display()));
                     }
                 }
             }
