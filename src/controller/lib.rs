@@ -327,7 +327,7 @@ impl Controller {
         let reporter = StatusReporter::new(
             &parts, &context, &members, &trust, &networks, &engine, &restores,
         );
-        let invitations = Invitations::new(&parts, &context, &trust);
+        let invitations = Invitations::new(&parts, &context, &trust, &reachability);
         let diagnosis = Diagnostics::new(&DiagnosisInputs {
             parts: &parts,
             context: &context,

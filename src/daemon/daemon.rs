@@ -60,7 +60,7 @@ use super::{
     listeners::{Listeners, PluginListener},
     member::LocalMember,
     node_names,
-    paths::{self, PathKeeper, first_contact},
+    paths::{self, PathKeeper, first_contact, public_addresses},
     recent_boot, recovery, stale,
     threads::{CallDispatcher, ProtocolThread, ProtocolThreads, run_on},
     token_file,
@@ -178,6 +178,9 @@ impl Daemon {
             .any(|other| other.state != MemberStatus::Left);
         let earlier = paths::earlier_plan(own_socket, store.directory(), &remembered);
         dialer.set_routes(&earlier);
+        let mut history = store.path_history()?;
+        history.retain(|node| paths::is_remembered(&remembered, *node));
+        dialer.set_foreign(&history);
         let others = others.map(|other| {
             let known = earlier.known_addresses.get(&other.identity.node);
             (other.identity.node, *known.unwrap_or(&other.identity.addr))
@@ -237,6 +240,8 @@ impl Daemon {
         if is_new && remembered.is_empty() {
             handle.mark_founded().await.map_err(anyhow::Error::from)?;
         }
+        let restored = handle.restore_path_history(history).await;
+        restored.map_err(anyhow::Error::from)?;
         known_members::restore(&handle, remembered).await?;
         let streams = RaftStreams::new(handle.clone(), dialer.clone());
         let removed = streams.removed();
@@ -336,6 +341,13 @@ impl Daemon {
             threads,
         };
         daemon.serve_streams(tcp, tls.clone(), paths);
+        if is_new && daemon.overlay.encryption().is_some() {
+            // Before any client can create a network.
+            progress.begin("asking a member to connect to it");
+            let asked =
+                first_contact::detect_firewall(&daemon.handle, &daemon.controller, &config.join);
+            asked.await.map_err(anyhow::Error::from)?;
+        }
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
         if embedding.is_none() {
@@ -369,6 +381,12 @@ impl Daemon {
                 Ok(())
             };
             self.spawn(paths.run(self.controller.reachability.clone(), in_tunnels));
+            let node = self.member.identity.node;
+            self.spawn(public_addresses::exchange(
+                self.handle.clone(),
+                node,
+                self.advertised,
+            ));
         }
     }
 

@@ -172,7 +172,9 @@ impl MemberSearch {
     fn remembered(&self, members: &[MemberView], turn: usize) -> Vec<SocketAddr> {
         let others = members.iter().filter(|member| !member.ours);
         let others = others.filter(|member| member.state != MemberStatus::Left);
+        let foreign = self.handle.path_history().borrow().foreign.clone();
         let known: Vec<SocketAddr> = others
+            .filter(|member| foreign.get(&member.node) != Some(&member.addr))
             .map(|member| member.addr)
             .chain(self.advertised.former)
             .collect();

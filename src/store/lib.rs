@@ -50,7 +50,7 @@ use self::{
 };
 use crate::core::{
     model::{Boot, ClusterId, Generation, Labels, Name, NodeId},
-    paths::DirectPairs,
+    paths::PathHistory,
     wire::codec,
 };
 
@@ -75,6 +75,7 @@ const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
 const ACROSS_NAT: &str = "across_nat";
 const DIRECT_PAIRS: &str = "direct_pairs";
+const FOREIGN_ADDRESSES: &str = "foreign_addresses";
 const FORMER_NAMES: &str = "former_names";
 const LEFT: &str = "left";
 const CREATED: &str = "created";
@@ -209,28 +210,30 @@ impl Store {
         self.set_meta(LABELS, &codec::encode(labels))
     }
 
-    /// Returns the members from which a NAT has separated this node at their last contact.
+    /// Returns what this node has learnt about its paths to the members.
     #[doc(hidden)]
-    pub fn members_across_nat(&self) -> Result<Vec<NodeId>, StoreError> {
-        Ok(self.meta(ACROSS_NAT)?.unwrap_or_default())
+    pub fn path_history(&self) -> Result<PathHistory, StoreError> {
+        Ok(PathHistory {
+            direct: self.meta(DIRECT_PAIRS)?.unwrap_or_default(),
+            separated: self.meta(ACROSS_NAT)?.unwrap_or_default(),
+            foreign: self.meta(FOREIGN_ADDRESSES)?.unwrap_or_default(),
+        })
     }
 
-    /// Stores these members, and replaces the previous ones. Earlier releases ignore them.
+    /// Stores the parts that have changed. Each has a key of its own, because release 0.4.0 reads the separated members.
     #[doc(hidden)]
-    pub fn set_members_across_nat(&self, members: &[NodeId]) -> Result<(), StoreError> {
-        self.set_meta(ACROSS_NAT, &codec::encode(&members.to_vec()))
-    }
-
-    /// Returns the pairs that were found direct.
-    #[doc(hidden)]
-    pub fn direct_pairs(&self) -> Result<DirectPairs, StoreError> {
-        Ok(self.meta(DIRECT_PAIRS)?.unwrap_or_default())
-    }
-
-    /// Stores these pairs, and replaces the previous ones. Earlier releases ignore them.
-    #[doc(hidden)]
-    pub fn set_direct_pairs(&self, pairs: &DirectPairs) -> Result<(), StoreError> {
-        self.set_meta(DIRECT_PAIRS, &codec::encode(pairs))
+    pub fn set_path_history(&self, history: &PathHistory) -> Result<(), StoreError> {
+        let stored = self.path_history()?;
+        if stored.separated != history.separated {
+            self.set_meta(ACROSS_NAT, &codec::encode(&history.separated))?;
+        }
+        if stored.direct != history.direct {
+            self.set_meta(DIRECT_PAIRS, &codec::encode(&history.direct))?;
+        }
+        if stored.foreign != history.foreign {
+            self.set_meta(FOREIGN_ADDRESSES, &codec::encode(&history.foreign))?;
+        }
+        Ok(())
     }
 
     /// Returns the names of members that were removed.
@@ -291,6 +294,7 @@ impl Store {
             meta.remove(LABELS)?;
             meta.remove(ACROSS_NAT)?;
             meta.remove(DIRECT_PAIRS)?;
+            meta.remove(FOREIGN_ADDRESSES)?;
             meta.remove(FORMER_NAMES)?;
             meta.remove(CREATED)?;
             meta.remove(policies::POLICIES)?;

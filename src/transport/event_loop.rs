@@ -5,7 +5,7 @@
 //! for at most one turn, and no member is suspected while its answer is in the socket.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
     sync::{
@@ -26,7 +26,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     clock::Clock,
     handle::{self, Handle, LoopCommand, SyncStates},
-    path_sockets::{PathDatagram, PathSockets, canonical},
+    path_sockets::{PathDatagram, PathSockets},
+    reply_sources::ReplySources,
     sockets::tunnel_address,
     stale::StaleWork,
     streams::{Dialer, Service, StreamError},
@@ -37,7 +38,7 @@ use crate::core::{
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
     overlay::wireguard_node,
-    paths::{CALL_WITHIN, DirectPairs, PathCall, PathCallResult, PathPlan},
+    paths::{CALL_WITHIN, PROBE_PREFIX, PathCall, PathCallResult, PathHistory, PathPlan},
     watch::EntryScope,
 };
 
@@ -71,6 +72,7 @@ pub(super) struct EventLoop {
     node: Node,
     clock: Clock,
     socket: Arc<UdpSocket>,
+    reply_sources: ReplySources,
     dialer: Dialer,
     commands: mpsc::Receiver<LoopCommand>,
     calls: JoinSet<Called>,
@@ -78,7 +80,8 @@ pub(super) struct EventLoop {
     path_calls: JoinSet<(NodeId, SocketAddr, PathCallResult)>,
     plan: watch::Sender<Arc<PathPlan>>,
     plan_version: u64,
-    direct_pairs: watch::Sender<DirectPairs>,
+    path_history: watch::Sender<PathHistory>,
+    observed: watch::Sender<BTreeSet<SocketAddr>>,
     /// Number of datagrams that members have sent to this node's current address.
     received: Arc<AtomicU64>,
     revision: watch::Sender<u64>,
@@ -105,7 +108,8 @@ impl EventLoop {
         let (members, members_seen) = watch::channel(0);
         let listening = socket.local_addr().ok();
         let in_tunnels = listening.and_then(|listening| tunnel_address(config.node, listening));
-        let (direct_pairs, direct_pairs_seen) = watch::channel(DirectPairs::new());
+        let (path_history, path_history_seen) = watch::channel(PathHistory::default());
+        let (observed, observed_seen) = watch::channel(BTreeSet::new());
         let (plan, plan_seen) = watch::channel(Arc::default());
         let node = Node::new(config, clock.now());
         let (revision, revision_seen) = watch::channel(node.history().revision());
@@ -123,6 +127,7 @@ impl EventLoop {
             deferred_until: None,
             node,
             clock,
+            reply_sources: ReplySources::new(&socket),
             socket: Arc::new(socket),
             dialer,
             commands,
@@ -131,7 +136,8 @@ impl EventLoop {
             path_calls: JoinSet::new(),
             plan,
             plan_version: 0,
-            direct_pairs,
+            path_history,
+            observed,
             received: received.clone(),
             revision,
             members,
@@ -153,7 +159,8 @@ impl EventLoop {
                 synced: synced_seen,
                 stale: stale_seen,
                 plan: plan_seen,
-                direct_pairs: direct_pairs_seen,
+                path_history: path_history_seen,
+                observed: observed_seen,
                 scope: EntryScope::Visible,
             },
         )
@@ -295,8 +302,14 @@ impl EventLoop {
             self.receive_on_path(&datagram);
         }
         for count in 0..DATAGRAMS_MAX {
-            match self.socket.try_recv_from(buffer) {
-                Ok((len, from)) => self.receive(canonical(from), &buffer[..len]),
+            match self.reply_sources.try_receive(&self.socket, buffer) {
+                Ok(arrival) => {
+                    let from = arrival.source;
+                    let is_authentic = self.receive(from, &buffer[..arrival.length]);
+                    if is_authentic && !is_in_tunnel(from) {
+                        self.reply_sources.record(&arrival);
+                    }
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return count,
                 // An earlier datagram reached a closed port, and the kernel reports that here. The failure detector
                 // notices the failed node without it.
@@ -306,17 +319,20 @@ impl EventLoop {
         DATAGRAMS_MAX
     }
 
-    fn receive(&mut self, from: SocketAddr, datagram: &[u8]) {
+    /// Returns whether the datagram is from a member.
+    fn receive(&mut self, from: SocketAddr, datagram: &[u8]) -> bool {
         // Responses must not wait.
         self.deferred_until = None;
         let before = self.accepted();
         let taken = (self.node).receive_datagram_from(self.clock.now(), from, datagram);
-        if let Err(error) = taken {
+        if let Err(error) = &taken {
             tracing::trace!(%from, %error, "datagram dropped");
         }
         if self.accepted() != before && !is_in_tunnel(from) {
             self.received.fetch_add(1, Ordering::Relaxed);
         }
+        // The node ignores a probe to this socket without decrypting it.
+        taken.is_ok() && datagram.first() != Some(&PROBE_PREFIX)
     }
 
     fn receive_on_path(&mut self, datagram: &PathDatagram) {
@@ -326,7 +342,8 @@ impl EventLoop {
             bytes,
         } = datagram;
         if port.is_none() {
-            return self.receive(*source, bytes);
+            self.receive(*source, bytes);
+            return;
         }
         let taken = (self.node).receive_path_datagram(self.clock.now(), *port, *source, bytes);
         if let Err(error) = taken {
@@ -349,9 +366,14 @@ impl EventLoop {
                 self.dialer.set_routes(&plan);
                 self.plan.send_replace(Arc::new(plan));
             }
-            let direct_pairs = self.node.paths().direct_pairs();
-            if *self.direct_pairs.borrow() != direct_pairs {
-                self.direct_pairs.send_replace(direct_pairs);
+            let history = self.node.paths().history();
+            if *self.path_history.borrow() != history {
+                self.dialer.set_foreign(&history);
+                self.path_history.send_replace(history);
+            }
+            let observed = self.node.paths().observed_addresses();
+            if *self.observed.borrow() != observed {
+                self.observed.send_replace(observed);
             }
         }
         while let Some(outgoing) = self.node.poll_port_transmit() {
@@ -402,7 +424,9 @@ impl EventLoop {
             let tunnel = (self.path_sockets.tunnel()).filter(|_| is_in_tunnel(transmit.to));
             let socket = tunnel.unwrap_or(&self.socket);
             if !self.dialer.is_muted()
-                && let Err(error) = socket.send_to(&transmit.datagram, transmit.to).await
+                && let Err(error) = (self.reply_sources)
+                    .send(socket, &transmit.datagram, transmit.to)
+                    .await
             {
                 tracing::trace!(to = %transmit.to, %error, "datagram not sent");
             }

@@ -19,7 +19,7 @@ use crate::core::{
     model::{Hlc, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, NodeStreamError, PropagationDelays},
-    paths::{DirectPairs, PathPlan},
+    paths::{PathHistory, PathPlan},
     watch::{EntryScope, WatchFilter},
     wire::keyring::Keyring,
 };
@@ -98,7 +98,8 @@ pub struct Handle {
     pub(super) synced: watch::Receiver<SyncStates>,
     pub(super) stale: watch::Receiver<StaleWork>,
     pub(super) plan: watch::Receiver<Arc<PathPlan>>,
-    pub(super) direct_pairs: watch::Receiver<DirectPairs>,
+    pub(super) path_history: watch::Receiver<PathHistory>,
+    pub(super) observed: watch::Receiver<BTreeSet<SocketAddr>>,
     pub(super) scope: EntryScope,
 }
 

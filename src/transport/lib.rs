@@ -16,6 +16,7 @@ mod lists;
 mod members;
 mod path_sockets;
 mod paths;
+mod reply_sources;
 mod retry_log;
 mod sockets;
 mod stale;

@@ -9,7 +9,7 @@ use super::handle::{Handle, LoopCommand, Stopped};
 use crate::core::{
     model::NodeId,
     overlay::WireguardRecord,
-    paths::{DirectPairs, PathPlan, PathSettings, PathsView},
+    paths::{PathHistory, PathPlan, PathSettings, PathsView},
 };
 
 #[doc(hidden)]
@@ -38,18 +38,36 @@ impl Handle {
             .await
     }
 
-    /// Returns the members that plain VXLAN cannot reach because of a NAT.
-    pub async fn members_beyond_nat(
-        &self,
-        earlier: DirectPairs,
-    ) -> Result<BTreeSet<NodeId>, Stopped> {
-        self.ask(move |node, _| node.paths().members_beyond_nat(&earlier))
+    /// Continues with what earlier runs have learnt about the pairs.
+    pub async fn restore_path_history(&self, history: PathHistory) -> Result<(), Stopped> {
+        self.ask(move |node, _| node.restore_path_history(&history))
             .await
     }
 
-    /// Returns the pairs that were found direct since the start, and their later changes.
-    pub fn direct_pairs(&self) -> watch::Receiver<DirectPairs> {
-        self.direct_pairs.clone()
+    /// Returns the lasting results of the pairs, and their later changes.
+    pub fn path_history(&self) -> watch::Receiver<PathHistory> {
+        self.path_history.clone()
+    }
+
+    /// Returns the addresses at which members have called or seen this node, and their later changes.
+    pub fn observed_addresses(&self) -> watch::Receiver<BTreeSet<SocketAddr>> {
+        self.observed.clone()
+    }
+
+    /// Replaces the public addresses that a member lists.
+    pub async fn set_listed_addresses(
+        &self,
+        of: NodeId,
+        addresses: Vec<SocketAddr>,
+    ) -> Result<(), Stopped> {
+        self.ask(move |node, now| node.set_listed_addresses(now, of, addresses))
+            .await
+    }
+
+    /// Reports a member whose connections to this node a firewall refuses.
+    pub async fn report_firewall(&self, member: NodeId) -> Result<(), Stopped> {
+        self.ask(move |node, now| node.handle_firewall(now, member))
+            .await
     }
 
     /// Replaces the public keys that the node sends to the members with a tunnel.

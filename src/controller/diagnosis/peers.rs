@@ -183,7 +183,9 @@ impl PeerChecks {
     }
 
     pub(super) async fn contact(&self, node: NodeId, address: SocketAddr) -> AddressAnswer {
-        let address = self.dialer.route(node, address);
+        let Some(address) = self.dialer.route(node, address) else {
+            return AddressAnswer::None;
+        };
         let connected = timeout(PROBE_WITHIN, TcpStream::connect(address));
         match tokio::join!(connected, self.tls.node_at(address, PROBE_WITHIN)) {
             (_, Ok(found)) if found == node => AddressAnswer::Member,

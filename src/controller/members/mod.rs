@@ -1,5 +1,6 @@
 //! Cluster members: list, history with reasons, and a stream of changes.
 
+mod firewall;
 mod former;
 mod labels;
 mod leader;
@@ -68,7 +69,6 @@ impl MemberDirectory {
             former: tokio::sync::watch::Sender::default(),
             _path_faults: (context.faults()).register(paths::PathFaults {
                 handle: parts.handle.clone(),
-                store: LocalStore::new(&parts.store),
             }),
         }
     }

@@ -1,6 +1,9 @@
 //! The [paths](weft_core::paths) to the members: this node's entry, and the faults.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use weft_core::{
@@ -14,19 +17,20 @@ use weft_core::{
     tables::{OVERLAY_PEERS, PATHS},
 };
 use weft_dataplane::WIREGUARD_INTERFACE;
-use weft_store::Store;
-use weft_transport::{Handle, PutError, Stopped};
+use weft_transport::{Handle, PutError, RetryLog, Stopped};
 
 use super::MemberDirectory;
 use crate::{
     Context, ControllerError, NamedMember,
     context::{
         faults::{FaultInputs, FaultSource, FoundFaults},
-        local_store::LocalStore,
         lookups::is_plain,
         pending_removals::{FIRST_RETRY, remove_entry},
     },
 };
+
+/// Pause after a failed write to the disk.
+const STORE_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl MemberDirectory {
     /// Returns the paths to the members.
@@ -35,22 +39,13 @@ impl MemberDirectory {
         Ok(self.handle.paths().await?)
     }
 
-    /// Has an entry while this node needs a tunnel to a member.
+    /// Has an entry while a NAT or a firewall separates this node from a member.
     pub(crate) async fn publish_paths(self) -> Result<(), Stopped> {
         let node = self.context.node();
         let mut plan = self.handle.path_plan();
         let mut published = None;
-        let mut across_nat = BTreeSet::new();
         loop {
-            let current = plan.borrow_and_update().clone();
-            let tunnels = current.tunnels.values();
-            let now = tunnels.filter(|tunnel| tunnel.has_nat && tunnel.is_needed());
-            let now: BTreeSet<NodeId> = now.map(|tunnel| tunnel.card.node).collect();
-            if now != across_nat {
-                self.store_across_nat(across_nat, now.clone()).await;
-                across_nat = now;
-            }
-            let record = PathsRecord::of(&current);
+            let record = PathsRecord::of(&plan.borrow_and_update());
             if record != published && !self.write_paths(node, record).await? {
                 tokio::time::sleep(FIRST_RETRY).await;
                 continue;
@@ -60,41 +55,20 @@ impl MemberDirectory {
         }
     }
 
-    /// Stores a change. Members that are off since the start of this daemon are in neither set, and stay.
-    async fn store_across_nat(&self, before: BTreeSet<NodeId>, now: BTreeSet<NodeId>) {
-        let stored = self.store.access(move |store| {
-            let stored = BTreeSet::from_iter(store.members_across_nat()?);
-            let changed = &(&stored - &before) | &now;
-            if changed == stored {
-                return Ok(());
-            }
-            store.set_members_across_nat(&Vec::from_iter(changed))
-        });
-        if let Err(error) = stored.await {
-            tracing::warn!(%error, "cannot store the members behind NAT");
-        }
-    }
-
-    /// Stores the direct pairs. After a restart during a fault, two hosts behind one NAT would otherwise look like hosts of two sites.
-    pub(crate) async fn store_direct_pairs(self) -> Result<(), Stopped> {
-        let mut pairs = self.handle.direct_pairs();
+    /// Stores the lasting results of the pairs.
+    pub(crate) async fn store_path_history(self) -> Result<(), Stopped> {
+        let mut changes = self.handle.path_history();
+        let log = RetryLog::default();
         loop {
-            pairs.changed().await.map_err(|_closed| Stopped)?;
-            let current = pairs.borrow_and_update().clone();
-            let members = self.handle.members().await?;
-            let members = BTreeSet::from_iter(members.iter().map(|member| member.node));
-            let stored = self.store.access(move |store| {
-                let stored = store.direct_pairs()?;
-                let mut changed = stored.clone();
-                changed.retain(|node, _| members.contains(node));
-                changed.extend(current);
-                if changed == stored {
-                    return Ok(());
-                }
-                store.set_direct_pairs(&changed)
-            });
+            changes.changed().await.map_err(|_closed| Stopped)?;
+            let history = changes.borrow_and_update().clone();
+            let stored = (self.store).access(move |store| store.set_path_history(&history));
             if let Err(error) = stored.await {
-                tracing::warn!(%error, "cannot store the members that need no tunnel");
+                if log.is_new(&error) {
+                    tracing::warn!(%error, "cannot store which members need a tunnel, retrying");
+                }
+                changes.mark_changed();
+                tokio::time::sleep(STORE_RETRY_AFTER).await;
             }
         }
     }
@@ -117,7 +91,7 @@ impl MemberDirectory {
     }
 }
 
-/// Returns whether any pair of the cluster needs a tunnel.
+/// Returns whether any pair of the cluster has a lasting need for a tunnel.
 pub(crate) async fn has_tunnels(handle: &Handle) -> Result<bool, Stopped> {
     let is_needed_here = PathsRecord::of(&handle.path_plan().borrow()).is_some();
     Ok(is_needed_here || !handle.rows(PATHS).await?.is_empty())
@@ -127,48 +101,34 @@ pub(crate) async fn has_tunnels(handle: &Handle) -> Result<bool, Stopped> {
 pub(crate) async fn expects_tunnels(
     context: &Context,
     handle: &Handle,
-    store: &LocalStore,
 ) -> Result<bool, ControllerError> {
     let paths = handle.paths().await?;
     if paths.peers.values().any(|peer| peer.is_pending) || has_tunnels(handle).await? {
         return Ok(true);
     }
-    let mut absent = store.access(Store::members_across_nat).await?;
-    if absent.is_empty() {
+    let separated = separated_members(handle);
+    if separated.is_empty() {
         return Ok(false);
     }
-    // After a start, members count as alive until their first probe.
-    let members = handle.members().await?.into_iter();
-    for member in members.filter(|member| member.state.is_alive() && member.health.direct > 0) {
-        absent.retain(|node| *node != member.node);
-    }
     let admitted = context.admitted_names().await?;
-    Ok(absent.iter().any(|node| admitted.contains_key(node)))
+    Ok(separated.iter().any(|node| admitted.contains_key(node)))
 }
 
-/// Returns the members that plain VXLAN cannot reach because of a NAT.
-pub(crate) async fn members_beyond_nat(
-    handle: &Handle,
-    store: &LocalStore,
-) -> Result<BTreeSet<NodeId>, ControllerError> {
-    if handle.path_plan().borrow().tunnels.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let earlier = store.access(Store::direct_pairs).await?;
-    Ok(handle.members_beyond_nat(earlier).await?)
+/// Returns the members that plain VXLAN cannot reach because of a NAT or a stateful firewall.
+pub(crate) fn separated_members(handle: &Handle) -> BTreeSet<NodeId> {
+    handle.path_history().borrow().separated.clone()
 }
 
 /// Finds the members without a working path.
 pub(super) struct PathFaults {
     pub(super) handle: Handle,
-    pub(super) store: LocalStore,
 }
 
 impl FaultSource for PathFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let found = async move {
             let mut found = faults(&self.handle.paths().await?, inputs.members);
-            let beyond_nat = members_beyond_nat(&self.handle, &self.store).await?;
+            let beyond_nat = separated_members(&self.handle);
             let plan = self.handle.path_plan().borrow().clone();
             let needed = plan.tunnels.iter().filter(|(_, tunnel)| tunnel.is_needed());
             let others = needed
@@ -176,7 +136,7 @@ impl FaultSource for PathFaults {
                 .filter(|node| !beyond_nat.contains(node))
                 .collect();
             for (nodes, obstacle, severity) in [
-                (&beyond_nat, "NAT", Severity::Problem),
+                (&beyond_nat, "NAT or a firewall", Severity::Problem),
                 (&others, "a firewall or a missing route", Severity::Warning),
             ] {
                 found.extend(
@@ -246,7 +206,7 @@ enum PathCause {
     TunnelFails,
     NoRelay,
     Unsupported,
-    /// The tunnel works, but no NAT explains why the pair needs it.
+    /// The tunnel works, but the pair should not need it.
     Firewall,
 }
 
@@ -295,7 +255,7 @@ impl PathCause {
         );
         match self {
             Self::AllUdpBlocked => (
-                format!("this host is behind NAT, and reaches {names} over TCP, but gets no answer over UDP"),
+                format!("this host is behind NAT or a firewall, and reaches {names} over TCP, but gets no answer over UDP"),
                 "allow outgoing UDP in the router and the network of this host, and open the UDP ports of Weft there; Weft does not work without UDP".to_owned(),
             ),
             Self::DialFails(wireguard) => (
@@ -311,7 +271,7 @@ impl PathCause {
                 format!("both must reach TCP and UDP port {port} of a member without `relay = \"never\"`; `weft doctor` there shows whether it can relay"),
             ),
             Self::Unsupported => (
-                format!("this host is behind NAT, and {names} cannot use a tunnel"),
+                format!("this host is behind NAT or a firewall, and {names} cannot use a tunnel"),
                 "upgrade it to weft 0.4.0, and run it as root with WireGuard or /dev/net/tun".to_owned(),
             ),
             Self::Firewall => (

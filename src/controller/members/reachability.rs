@@ -19,7 +19,8 @@ use tracing_mutex::stdsync::Mutex;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberUpdate,
-    model::NodeId,
+    model::{NodeId, Vtep},
+    overlay::wireguard_node,
     paths::TunnelPlan,
     wire::codec,
 };
@@ -79,6 +80,8 @@ struct LastCall {
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
     last: Mutex<BTreeMap<NodeId, LastCall>>,
+    /// The sources of all calls outside the tunnels since the start.
+    direct: Mutex<BTreeSet<IpAddr>>,
     /// The address at which a member without other contacts last reached this node, if it is not the advertised one.
     called_at: Mutex<Option<(IpAddr, Instant)>>,
     /// The source of the last call with the certificate of this node.
@@ -87,6 +90,12 @@ pub(crate) struct Callers {
 
 impl Callers {
     fn record(&self, node: NodeId, source: IpAddr) {
+        if wireguard_node(Vtep(source)).is_none() {
+            let mut direct = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
+            if direct.len() < CALLERS_MAX {
+                direct.insert(source.to_canonical());
+            }
+        }
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.len() < CALLERS_MAX || last.contains_key(&node) {
             let call = LastCall {
@@ -140,6 +149,15 @@ impl PeerReachability {
             external: Arc::default(),
             callers: Arc::default(),
         }
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
+    pub(super) fn direct_callers(&self) -> BTreeSet<IpAddr> {
+        let direct = self.callers.direct.lock();
+        direct.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces the faults that the task `source` reported before.

@@ -17,15 +17,15 @@ use weft_transport::{Handle, Stopped};
 use crate::{
     Context, ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
     context::{OVERLAY, local_store::LocalStore, lookups::is_plain, propose},
-    members::paths::{expects_tunnels, members_beyond_nat},
+    members::paths::{expects_tunnels, separated_members},
 };
 
 /// How long a node that has just started waits for the default of the cluster.
 const DEFAULT_WITHIN: Duration = Duration::from_secs(10);
 
 impl Networks {
-    /// Adds the option for encryption to a request that does not have it, if that is the default of the cluster, or if a pair of
-    /// members needs a tunnel.
+    /// Adds the option for encryption to a request that does not have it, if that is the default of the cluster, or if a NAT or
+    /// a stateful firewall separates two members.
     pub(super) async fn apply_default_encryption(
         &self,
         request: &mut CreateNetwork,
@@ -50,7 +50,7 @@ impl Networks {
         let admitted = tokio::time::timeout(DEFAULT_WITHIN, admitted).await;
         admitted.map_err(|_elapsed| ControllerError::NoLeader)??;
         if handle.record(ENCRYPTION, ()).await?.is_some()
-            || expects_tunnels(&self.context, handle, &self.store).await?
+            || expects_tunnels(&self.context, handle).await?
         {
             set_encrypted(&mut request.options);
         }
@@ -180,7 +180,7 @@ pub(crate) async fn check_plain_join(
     store: &LocalStore,
     network: NetworkId,
 ) -> Result<(), ControllerError> {
-    let beyond_nat = members_beyond_nat(handle, store).await?;
+    let beyond_nat = separated_members(handle);
     if beyond_nat.is_empty() {
         return Ok(());
     }
@@ -207,7 +207,7 @@ pub(crate) async fn check_plain_join(
     let name = network.name;
     Err(ControllerError::Named {
         text: format!(
-            "network {name} is not encrypted, and its packets cannot pass NAT between this node and {node}: run `weft network encrypt {name}`"
+            "network {name} is not encrypted, and its packets cannot pass NAT or a firewall between this node and {node}: run `weft network encrypt {name}`"
         ),
         error: Box::new(ControllerError::CannotEncrypt {
             network: name,

@@ -17,7 +17,7 @@ use weft_transport::{
     streams::{Handler, Tls},
 };
 
-use crate::{Context, ControllerError, Dependencies, TrustServices};
+use crate::{Context, ControllerError, Dependencies, PeerReachability, TrustServices};
 
 /// Time limit until the admitted host is a working member, and the interval of the check.
 const MEMBER_WITHIN: Duration = Duration::from_secs(15);
@@ -60,6 +60,7 @@ pub(crate) struct Invitations {
     raft: Raft,
     tls: Tls,
     trust: Arc<TrustServices>,
+    reachability: PeerReachability,
 }
 
 impl Invitations {
@@ -67,6 +68,7 @@ impl Invitations {
         parts: &Dependencies,
         context: &Context,
         trust: &Arc<TrustServices>,
+        reachability: &PeerReachability,
     ) -> Arc<Self> {
         Arc::new(Self {
             context: context.clone(),
@@ -74,6 +76,7 @@ impl Invitations {
             raft: parts.raft.clone(),
             tls: parts.tls.clone(),
             trust: trust.clone(),
+            reachability: reachability.clone(),
         })
     }
 
@@ -125,8 +128,16 @@ impl Invitations {
     async fn until_member(&self, added: &AddedMember) -> Result<(), ControllerError> {
         let handle = &self.handle;
         handle.add_member_address(added.node, added.address).await?;
+        while !(self.reachability)
+            .detect_firewall(added.node, added.address)
+            .await?
+        {
+            sleep(CHECK_EVERY).await;
+        }
         loop {
-            let is_connected = handle.paths().await?.kind(added.node) != PathKind::Missing;
+            let path = handle.paths().await?.peers.remove(&added.node);
+            let is_connected =
+                path.is_none_or(|path| path.kind != PathKind::Missing && !path.is_pending);
             if is_connected && handle.record(NODES, added.node).await?.is_some() {
                 return Ok(());
             }

@@ -9,8 +9,8 @@ use crate::{
     model::{Instant, NodeId, Now},
     overlay::WireguardRecord,
     paths::{
-        BIND_PREFIX, PROBE_PREFIX, PathCall, PathCallResult, PathEvent, PathMessage, PathPlan,
-        PathSettings, PathVia, Paths,
+        BIND_PREFIX, PROBE_PREFIX, PathCall, PathCallResult, PathEvent, PathHistory, PathMessage,
+        PathPlan, PathSettings, PathVia, Paths,
     },
     wire::{
         codec,
@@ -32,6 +32,11 @@ pub struct PortTransmit {
 
 #[doc(hidden)]
 impl Node {
+    /// Continues with what earlier runs have learnt about the pairs.
+    pub fn restore_path_history(&mut self, history: &PathHistory) {
+        self.paths.restore_history(history);
+    }
+
     /// Lets this node use tunnels. `earlier` is what its previous run has left.
     pub fn enable_paths(&mut self, now: Now, settings: PathSettings, earlier: PathPlan) {
         (self.paths).enable(now.instant, &self.membership, settings, earlier);
@@ -47,6 +52,18 @@ impl Node {
     /// Adds an address at which a member was reached, although it advertises another one.
     pub fn add_member_address(&mut self, now: Now, node: NodeId, address: SocketAddr) {
         (self.paths).add_address(now.instant, &self.membership, node, address);
+        self.process_outputs(now);
+    }
+
+    /// Replaces the public addresses that a member lists.
+    pub fn set_listed_addresses(&mut self, now: Now, node: NodeId, addresses: Vec<SocketAddr>) {
+        (self.paths).set_listed(now.instant, &self.membership, node, addresses);
+        self.process_outputs(now);
+    }
+
+    /// Handles a member whose connections to this node a firewall refuses.
+    pub fn handle_firewall(&mut self, now: Now, node: NodeId) {
+        (self.paths).handle_firewall(now.instant, &self.membership, node);
         self.process_outputs(now);
     }
 
@@ -207,6 +224,7 @@ impl Node {
                 PathVia::Gossip => self.datagram_address(node),
                 PathVia::Address(to) | PathVia::Port(_, to, _) => Some(to),
             };
+            let to = to.filter(|to| !self.paths.is_foreign(node, *to));
             let Some((to, datagram)) = to.zip(self.encrypt_path_message(node, &message)) else {
                 continue;
             };

@@ -115,9 +115,11 @@ impl Node {
             Ok(datagram) => {
                 self.stats.datagrams_sent += 1;
                 self.stats.datagram_bytes_sent += datagram.len() as u64;
-                if let Some(datagram) = self.udp_paths.enqueue(to, datagram) {
-                    let to = self.paths.datagram_address(to).unwrap_or(addr);
-                    self.ready.push_back(Transmit { to, datagram });
+                let addr = self.paths.datagram_address(to).unwrap_or(addr);
+                if let Some(datagram) = self.udp_paths.enqueue(to, datagram)
+                    && !self.paths.is_foreign(to, addr)
+                {
+                    self.ready.push_back(Transmit { to: addr, datagram });
                 }
             }
             Err(error) => tracing::error!(%error, "datagram encryption failed, not sent"),

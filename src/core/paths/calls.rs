@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use super::addresses::{AddressRank, MemberAddresses};
 use crate::model::{Instant, NodeId};
 
 /// Time limit of a call.
@@ -36,10 +37,7 @@ pub enum PathCallResult {
 /// The calls in both directions.
 #[derive(Debug, Default)]
 pub(super) struct PairCalls {
-    /// Another address than the advertised one, and whether a call there has succeeded.
-    known: Option<(SocketAddr, bool)>,
-    /// Whether that address is still to be called. It does not wait for running calls, which may last until their time limit.
-    is_known_new: bool,
+    addresses: MemberAddresses,
     /// The last own call that has succeeded.
     reached: Option<(SocketAddr, Instant)>,
     /// The last call of the member, and whether it came to the advertised address.
@@ -51,33 +49,37 @@ pub(super) struct PairCalls {
 }
 
 impl PairCalls {
-    /// Adds an address. Returns whether it is new. One that has worked is only replaced by another such one.
-    pub(super) fn add_address(&mut self, address: SocketAddr, has_worked: bool) -> bool {
-        let is_new = match self.known {
-            Some((known, _)) if known == address => false,
-            Some((_, true)) => has_worked || self.have_failed(),
-            Some((_, false)) | None => has_worked || self.reached.is_none() || self.have_failed(),
-        };
+    /// Adds an address at which the member was reached. Returns whether it is new.
+    pub(super) fn add_address(&mut self, address: SocketAddr) -> bool {
+        let is_new = self.addresses.set_known(address);
         if is_new {
-            self.known = Some((address, has_worked));
-            self.is_known_new = true;
             self.reached = None;
         }
         is_new
     }
 
-    /// Returns the other address of the member, if a call there has succeeded.
-    pub(super) fn known_address(&self) -> Option<SocketAddr> {
-        let known = self.known.filter(|(_, has_worked)| *has_worked);
-        known.map(|(address, _)| address)
+    /// Sets the addresses that are only called rarely.
+    pub(super) fn set_rare_addresses(
+        &mut self,
+        now: Instant,
+        candidates: &[SocketAddr],
+        foreign: Option<SocketAddr>,
+    ) {
+        self.addresses.set_foreign(foreign);
+        if self.addresses.set_candidates(candidates) && self.known_address().is_some() {
+            // The new address may have replaced the known one.
+            self.next = Some(now);
+        }
     }
 
-    pub(super) fn has_other_address(&self) -> bool {
-        self.known.is_some()
+    /// Returns the other address of the member, if a call there has succeeded.
+    pub(super) fn known_address(&self) -> Option<SocketAddr> {
+        self.addresses.known()
     }
 
     /// Discards the results, because the member has restarted.
     pub(super) fn forget(&mut self) {
+        self.addresses.retry();
         self.reached = None;
         self.called = None;
         self.failures = 0;
@@ -101,18 +103,19 @@ impl PairCalls {
 
     /// Returns the addresses to call now.
     pub(super) fn poll(&mut self, now: Instant, advertised: Option<SocketAddr>) -> Vec<SocketAddr> {
-        let known = self.known.map(|(address, _)| address);
-        let is_known_new = std::mem::take(&mut self.is_known_new);
+        let reached = self.last_reached();
+        let mut new = self.addresses.poll_new(now, advertised, reached);
         if self.running > 0 {
-            let added = Vec::from_iter(known.filter(|_| is_known_new));
-            self.running += added.len();
-            return added;
+            // The running calls may last until their time limit.
+            self.running += new.len();
+            return new;
         }
-        if self.next.take_if(|at| *at <= now).is_none() && !is_known_new {
+        if self.next.take_if(|at| *at <= now).is_none() && new.is_empty() {
             return Vec::new();
         }
-        let mut addresses: Vec<_> = advertised.into_iter().chain(known).collect();
-        addresses.dedup();
+        let mut addresses = self.addresses.poll_round(now, advertised, reached);
+        new.retain(|address| !addresses.contains(address));
+        addresses.append(&mut new);
         self.running = addresses.len();
         self.started = now;
         addresses
@@ -130,9 +133,11 @@ impl PairCalls {
         advertised: SocketAddr,
     ) -> Duration {
         self.running = self.running.saturating_sub(1);
+        let rank = |address| AddressRank::of(address, Some(advertised));
+        let reached = self.reached(now).filter(|_| !self.has_failed());
         self.failures = 0;
-        if self.reached(now) != Some(advertised) || address == advertised {
-            self.known = (address != advertised).then_some((address, true));
+        if reached.is_none_or(|reached| reached == address || rank(reached) < rank(address)) {
+            self.addresses.handle_reply(address, advertised);
             self.reached = Some((address, now));
         }
         now.saturating_duration_since(self.started)
@@ -142,9 +147,6 @@ impl PairCalls {
         self.running = self.running.saturating_sub(1);
         if self.running == 0 && self.reached.is_none_or(|(_, at)| at < self.started) {
             self.failures = self.failures.saturating_add(1);
-            let have_failed = self.have_failed();
-            self.known
-                .take_if(|(_, has_worked)| !*has_worked && have_failed);
         }
     }
 

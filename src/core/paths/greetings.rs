@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::{
-    PAIRS_MAX, PathCallResult, PathMessage, PathVia, Paths, left_in,
+    PAIRS_MAX, PathCallResult, PathMessage, PathVia, Paths, is_public, left_in,
     message::{CallMessage, Greeting, Offer, SignedCard},
     pair::PairState,
 };
@@ -65,11 +65,14 @@ impl Paths {
         self.change_pair(now, members, from, |pair| {
             pair.handle_call(now, &call.greeting, is_advertised, source.ip());
         })?;
+        if !is_advertised && is_public(call.address.ip()) {
+            let of_family = &mut self.called_publicly[usize::from(call.address.is_ipv6())];
+            self.version += u64::from(of_family.replace(call.address) != Some(call.address));
+        }
         if !is_advertised && self.called_at.replace(call.address).is_none() {
             // The members that need a relay to this node may be able to call it too.
             self.change_pairs(now, members, PairState::uses_port, |pair| pair.check(now));
         }
-        self.add_shared_addresses(now, members, &call);
         self.call_message(now, from, source)
     }
 
@@ -96,21 +99,12 @@ impl Paths {
             });
             return;
         };
-        let is_translated = !self.is_address_own || reply.address.ip() != own.advertised.ip();
+        let is_translated = !self.is_address_own
+            || self.closed_to.is_some()
+            || reply.address.ip() != own.advertised.ip();
         self.change_pair(now, members, node, |pair| {
             pair.handle_reply(now, &reply.greeting, address, is_translated);
         });
-        self.add_shared_addresses(now, members, &reply);
-    }
-
-    fn add_shared_addresses(&mut self, now: Instant, members: &Membership, call: &CallMessage) {
-        for &(node, address) in call.known_addresses.iter().take(SHARED_MAX) {
-            if members.is_alive(node) {
-                self.change_pair(now, members, node, |pair| {
-                    pair.add_address(now, address, false);
-                });
-            }
-        }
     }
 
     /// Creates the pair of a member that has left, unless `boot` is the start in which it left. It can only rejoin through a path.

@@ -96,7 +96,7 @@ pub(super) struct CallMessage {
     pub(super) greeting: Greeting,
     /// The address of the receiver: the one that is called, or in a reply the source of the call.
     pub(super) address: SocketAddr,
-    /// The members that the sender reaches at another address than their advertised one.
+    /// The members that the sender reaches at another address than their advertised one. Only release 0.4.0 reads them.
     pub(super) known_addresses: Vec<(NodeId, SocketAddr)>,
 }
 

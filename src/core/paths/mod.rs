@@ -13,11 +13,16 @@
 //! Datagrams and streams use the tunnel after a round trip through it. WireGuard needs the keys first, so they travel in a signed
 //! [`NodeCard`]: in the calls, and in offers that other members forward.
 //!
+//! Across a NAT, the calls also go to further `addresses` of the member: those that it lists in the table
+//! [`PUBLIC_ADDRESSES`](crate::tables::PUBLIC_ADDRESSES), and those in its messages.
+//!
 //! **Invariant:** only an answer replaces a path. Silence never does, because the kernel carries packets while a daemon is away.
 
+mod addresses;
 mod calls;
 mod discovery;
 mod greetings;
+mod history;
 mod message;
 mod pair;
 mod plan;
@@ -40,7 +45,9 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 pub(crate) use self::message::PathMessage;
 pub use self::{
+    addresses::{LISTED_MAX, is_public},
     calls::{CALL_WITHIN, PathCall, PathCallResult},
+    history::PathHistory,
     message::{BIND_PREFIX, NodeCard, PROBE_PREFIX},
     plan::{PairRoute, PathPlan, Redirect, RelayedPair, TunnelPlan},
     view::{
@@ -68,10 +75,6 @@ const PAIRS_MAX: usize = 2_048;
 const VERIFY_ALL_EVERY: Duration = Duration::from_secs(2);
 /// The local ports of pairs: above those that Linux gives to other sockets.
 pub(crate) const PORTS: std::ops::RangeInclusive<u16> = 61_000..=65_535;
-
-/// For each member, the advertised addresses of this node and of the member when a check last found the pair direct.
-#[doc(hidden)]
-pub type DirectPairs = BTreeMap<NodeId, [SocketAddr; 2]>;
 
 /// What a node needs to use tunnels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,10 +115,16 @@ pub struct Paths {
     /// `None` if this node cannot use tunnels.
     own: Option<NodeCard>,
     is_address_own: bool,
-    /// Whether a member that does not reach this node sees another address than the advertised one.
+    /// The member whose connection a firewall has refused, until their pair is direct.
+    closed_to: Option<NodeId>,
+    /// See [`PathsView::is_behind_nat`].
     is_behind_nat: bool,
     /// Where a member has called this node, if that is not the advertised address.
     called_at: Option<SocketAddr>,
+    /// The last public one of these addresses, for IPv4 and IPv6.
+    called_publicly: [Option<SocketAddr>; 2],
+    /// The public addresses that the members list.
+    listed: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// Whether this node checks every member.
     checks_all: bool,
     pairs: BTreeMap<NodeId, PairState>,
@@ -147,8 +156,11 @@ impl Paths {
             signer,
             own: None,
             is_address_own: true,
+            closed_to: None,
             is_behind_nat: false,
             called_at: None,
+            called_publicly: [None; 2],
+            listed: BTreeMap::new(),
             checks_all: false,
             pairs: BTreeMap::new(),
             relays: BTreeMap::new(),
@@ -167,6 +179,15 @@ impl Paths {
             traffic: PathTraffic::default(),
             rng: StdRng::seed_from_u64(seed),
         }
+    }
+
+    /// Continues with the results of earlier runs. Called before [`Self::enable`].
+    pub(crate) fn restore_history(&mut self, history: &PathHistory) {
+        for (node, earlier) in history.pairs().take(PAIRS_MAX) {
+            let pair = (self.pairs.entry(node)).or_insert_with(|| PairState::new(node));
+            pair.restore_history(earlier);
+        }
+        self.version += 1;
     }
 
     /// Starts to use tunnels. `earlier` is what the previous run has left in the kernel, and the addresses that it has stored.
@@ -202,6 +223,8 @@ impl Paths {
         for (node, address) in earlier.known_addresses {
             self.add_address(now, members, node, address);
         }
+        let is_separated = |pair: &PairState| pair.history().is_separated;
+        self.change_pairs(now, members, is_separated, |pair| pair.check(now));
         self.refresh(now, members);
     }
 
@@ -228,9 +251,35 @@ impl Paths {
         address: SocketAddr,
     ) {
         self.expect_return(members, node, None);
-        self.change_pair(now, members, node, |pair| {
-            pair.add_address(now, address, true);
-        });
+        self.change_pair(now, members, node, |pair| pair.add_address(now, address));
+    }
+
+    /// Replaces the public addresses that a member lists.
+    pub(crate) fn set_listed(
+        &mut self,
+        now: Instant,
+        members: &Membership,
+        node: NodeId,
+        mut addresses: Vec<SocketAddr>,
+    ) {
+        if !is_member(members, node) || self.own.is_none_or(|own| own.node == node) {
+            return;
+        }
+        addresses.retain(|address| is_public(address.ip()));
+        addresses.truncate(LISTED_MAX);
+        self.listed.insert(node, addresses);
+        self.change_pair(now, members, node, |_| {});
+        self.refresh(now, members);
+    }
+
+    /// Handles a member that answers this node, but cannot connect to it, although no address is translated.
+    pub(crate) fn handle_firewall(&mut self, now: Instant, members: &Membership, node: NodeId) {
+        if self.is_enabled() {
+            self.closed_to = Some(node);
+            self.is_behind_nat = true;
+            self.change_pair(now, members, node, |pair| pair.check_again(now));
+            self.refresh(now, members);
+        }
     }
 
     /// Finds out whether the advertised addresses connect this node with a member.
@@ -277,6 +326,7 @@ impl Paths {
 
     /// Forgets a member that has left or was removed.
     pub(crate) fn remove(&mut self, now: Instant, members: &Membership, node: NodeId) {
+        self.listed.remove(&node);
         let has_relayed = self.bindings.remove(node);
         if self.pairs.remove(&node).is_some() || has_relayed {
             self.ports.retain(|_, owner| *owner != node);
@@ -391,7 +441,10 @@ impl Paths {
         };
         let has_moved = match (&mut self.discovery, message) {
             (Some(discovery), PathMessage::Bound(observed)) if discovery.port() == port => {
-                discovery.handle_observed(now, from, *observed)
+                let before = discovery.public_address();
+                let has_moved = discovery.handle_observed(now, from, *observed);
+                self.version += u64::from(discovery.public_address() != before);
+                has_moved
             }
             _ => {
                 let handle = |pair: &mut PairState| pair.handle_on_port(now, from, source, message);
@@ -480,7 +533,13 @@ impl Paths {
         self.pairs.get(&node)?.datagram_address()
     }
 
-    /// Returns a number that changes with [`Self::plan`].
+    /// Returns whether an address of a member is a private one of another site, to which no datagram is sent.
+    pub(crate) fn is_foreign(&self, node: NodeId, address: SocketAddr) -> bool {
+        let pair = self.pairs.get(&node);
+        pair.is_some_and(|pair| pair.history().foreign == Some(address))
+    }
+
+    /// Returns a number that changes with [`Self::plan`], [`Self::history`] and [`Self::observed_addresses`].
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -501,7 +560,7 @@ impl Paths {
     /// Returns the paths for users.
     pub fn view(&self, now: Instant, members: &Membership) -> PathsView {
         let pairs = self.pairs.iter();
-        let discovery = self.discovery.as_ref();
+        let discovery = self.discovery.as_ref().filter(|_| self.is_behind_nat);
         PathsView {
             peers: pairs
                 .map(|(node, pair)| (*node, pair.view(now, members.is_alive(*node))))
@@ -513,25 +572,26 @@ impl Paths {
         }
     }
 
-    /// Returns the members with a tunnel that a NAT separates from this node. Two hosts behind one NAT need a tunnel only during a fault.
-    #[doc(hidden)]
-    pub fn members_beyond_nat(&self, earlier: &DirectPairs) -> BTreeSet<NodeId> {
-        let Some(own) = self.own else {
-            return BTreeSet::new();
-        };
-        let beyond = self.pairs.iter().filter(|(node, pair)| {
-            pair.plan().is_some_and(|tunnel| tunnel.has_nat)
-                && !pair.was_direct(own.advertised, earlier.get(node).copied())
-        });
-        beyond.map(|(node, _)| *node).collect()
+    /// Returns the results that a node stores.
+    pub fn history(&self) -> PathHistory {
+        let mut history = PathHistory::default();
+        for (node, pair) in &self.pairs {
+            history.insert(*node, pair.history());
+        }
+        history
     }
 
-    /// Returns the results of this run. They change with [`Self::version`].
-    #[doc(hidden)]
-    pub fn direct_pairs(&self) -> DirectPairs {
-        let pairs = self.pairs.iter();
-        pairs
-            .filter_map(|(node, pair)| Some((*node, pair.direct_between()?)))
+    /// Returns the addresses at which members have called or seen this node.
+    pub fn observed_addresses(&self) -> BTreeSet<SocketAddr> {
+        let public = self
+            .discovery
+            .as_ref()
+            .and_then(NatDiscovery::public_address);
+        let seen = (public.zip(self.own)).map(|(public, own)| (public.address, own.port).into());
+        self.called_publicly
+            .into_iter()
+            .flatten()
+            .chain(seen)
             .collect()
     }
 
@@ -594,6 +654,7 @@ impl Paths {
             own,
             is_behind_nat: self.is_behind_nat,
             member,
+            listed: self.listed.get(&node).map_or(&[], Vec::as_slice),
             is_overloaded: members.slowdown() > 1,
             relays: &self.relays,
             new_port: &mut new_port,
@@ -653,10 +714,16 @@ impl Paths {
             .iter()
             .map(|(node, pair)| (*node, pair.summary()));
         let summaries: Vec<_> = summaries.collect();
-        self.is_behind_nat = summaries.iter().any(|(_, pair)| pair.outside.is_some());
+        self.closed_to
+            .take_if(|node| self.pairs.get(node).is_none_or(PairState::is_checked));
+        self.is_behind_nat =
+            self.closed_to.is_some() || summaries.iter().any(|(_, pair)| pair.outside.is_some());
         let mut servers: Vec<_> = (summaries.iter())
             .filter_map(|(node, pair)| Some((*node, pair.outside?)))
             .collect();
+        if servers.is_empty() && summaries.iter().any(|(_, pair)| pair.is_uncalled) {
+            servers = self.public_neighbours(own.advertised);
+        }
         servers.sort_by_key(|(node, _)| !members.is_alive(*node));
         if servers.is_empty() {
             self.discovery = None;
@@ -689,6 +756,20 @@ impl Paths {
             }
             self.next = Some(now);
         }
+    }
+
+    /// Returns the public addresses of the direct members. A datagram to one passes the 1:1 NAT of a cloud, and so shows the public
+    /// address of a node that reaches no member outside.
+    fn public_neighbours(&self, own: SocketAddr) -> Vec<(NodeId, SocketAddr)> {
+        let neighbours = self.listed.iter().filter_map(|(node, listed)| {
+            let is_direct = self.pairs.get(node).is_some_and(PairState::is_checked);
+            let mut listed = listed.iter().filter(|_| is_direct);
+            Some((
+                *node,
+                *listed.find(|address| address.is_ipv4() == own.is_ipv4())?,
+            ))
+        });
+        neighbours.collect()
     }
 
     fn send(&mut self, to: NodeId, via: PathVia, message: PathMessage) {

@@ -36,7 +36,7 @@ pub struct TunnelPlan {
     pub round: u32,
     /// Whether datagrams use the tunnel.
     pub is_used: bool,
-    /// Whether a NAT lies between the nodes.
+    /// Whether a NAT or a stateful firewall separates the nodes, so that the need for the tunnel lasts.
     pub has_nat: bool,
     /// The address for streams, unless it is the advertised one.
     pub streams: Option<SocketAddr>,

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use super::{PathMessage, PathVia, Redirect, pair::PairAction, retry::RetryTimer};
+use super::{PathMessage, PathVia, Redirect, is_public, pair::PairAction, retry::RetryTimer};
 use crate::model::{Instant, NodeId};
 
 /// Interval of the probes of a working path. It is shorter than the 30 s for which many NATs keep a mapping.
@@ -115,6 +115,8 @@ pub(super) struct PathSelector {
     candidates: Vec<PathCandidate>,
     selected: Option<SocketAddr>,
     punch: HolePunch,
+    /// The address of the member as a relay sees it, unless it sees this node there too.
+    other_site: Option<IpAddr>,
     actions: Vec<PairAction>,
 }
 
@@ -127,6 +129,7 @@ impl PathSelector {
             candidates: Vec::new(),
             selected: None,
             punch: HolePunch::new(now),
+            other_site: None,
             actions: Vec::new(),
         }
     }
@@ -145,6 +148,10 @@ impl PathSelector {
 
     pub(super) fn port(&self) -> u16 {
         self.port
+    }
+
+    pub(super) fn other_site(&self) -> Option<IpAddr> {
+        self.other_site
     }
 
     pub(super) fn redirect(&self) -> Option<Redirect> {
@@ -258,12 +265,15 @@ impl PathSelector {
         let Some(observed) = self.find(source).and_then(|path| path.observed) else {
             return;
         };
+        self.other_site = Some(address.ip()).filter(|ip| *ip != observed.ip());
         let requested = self.punch.requested_at;
         if requested.is_none_or(|at| at + SAME_PUNCH_WITHIN <= now) {
             self.punch.record_request(now);
             self.send(source, PathMessage::Punch(observed));
         }
-        if address.is_ipv4() == observed.is_ipv4() {
+        // A relay in the site of the member sees its private address.
+        let is_foreign = is_public(observed.ip()) && !is_public(address.ip());
+        if address.is_ipv4() == observed.is_ipv4() && !is_foreign {
             self.punch.opening = Some((address, *OPENING_HOPS.start(), now));
         }
     }
@@ -326,8 +336,10 @@ impl PathSelector {
             .or_else(|| paths().find(|path| path.is_confirmed()));
         if let Some(address) = best.map(|path| path.address) {
             self.selected = Some(address);
+            // The route to the anchor selects the source address, which must also suit the path.
+            let kind = |ip: IpAddr| (ip.is_ipv4(), is_public(ip));
             self.anchor
-                .take_if(|anchor| anchor.is_ipv4() != address.is_ipv4());
+                .take_if(|anchor| kind(*anchor) != kind(address.ip()));
             self.anchor.get_or_insert(address.ip());
         }
         let is_given_up = |path: &mut PathCandidate| {

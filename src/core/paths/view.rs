@@ -41,7 +41,7 @@ pub enum PathFault {
 pub struct PeerPath {
     /// The path.
     pub kind: PathKind,
-    /// Whether a NAT lies between the nodes.
+    /// Whether a NAT or a stateful firewall may separate the nodes.
     pub has_nat: bool,
     /// Whether only this node can call the other.
     pub is_dialed: bool,
@@ -80,7 +80,7 @@ pub struct PublicAddress {
 pub struct PathsView {
     /// The pairs that were checked. All others are direct.
     pub peers: BTreeMap<NodeId, PeerPath>,
-    /// Whether a member that does not reach this node sees another address than the advertised one.
+    /// Whether a NAT or a stateful firewall keeps a member from calling the advertised address of this node.
     pub is_behind_nat: bool,
     /// The address that such members see.
     pub public: Option<PublicAddress>,
@@ -109,7 +109,7 @@ pub struct PathTraffic {
     pub calls: u64,
 }
 
-/// The entry of a node that has a pair which needs a tunnel.
+/// The entry of a node that a NAT or a stateful firewall separates from a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct PathsRecord {
     /// Whether every member can call it.
@@ -119,7 +119,7 @@ pub struct PathsRecord {
 impl PathsRecord {
     /// Returns the entry of a node, if it needs one.
     pub fn of(plan: &PathPlan) -> Option<Self> {
-        let needed = plan.tunnels.values().filter(|tunnel| tunnel.is_needed());
+        let needed = plan.tunnels.values().filter(|tunnel| tunnel.has_nat);
         let is_called: Vec<bool> = needed
             .map(|tunnel| tunnel.route == PairRoute::Listen)
             .collect();

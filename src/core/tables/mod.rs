@@ -21,6 +21,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+use std::net::SocketAddr;
+
 pub use self::{
     key::{KeyMaterial, TableKey},
     table::{RESERVED_PREFIX, Row, RowError, Table, TableRecord, TableScope},
@@ -91,9 +93,14 @@ pub const UNDERLAYS: Table<NodeId, UnderlayRecord> = Table::released("underlays"
 /// The public keys of the nodes that can encrypt.
 pub const WIREGUARD: Table<NodeId, WireguardRecord> = Table::released("wireguard", Nodes);
 
-/// The nodes that need a tunnel to a member, because the advertised addresses do not connect them.
+/// The nodes that a NAT or a stateful firewall separates from a member.
 #[doc(hidden)]
 pub const PATHS: Table<NodeId, PathsRecord> = Table::new("weft-7c1e94b2.paths", Nodes);
+
+/// The public addresses of each node besides the advertised one, in a cluster with such nodes.
+#[doc(hidden)]
+pub const PUBLIC_ADDRESSES: Table<NodeId, Vec<SocketAddr>> =
+    Table::new("weft-7c1e94b2.public-addresses", Nodes);
 
 /// The endpoints that have joined.
 pub const ENDPOINTS: Table<EndpointId, EndpointRecord> = Table::released("endpoints", Networks);

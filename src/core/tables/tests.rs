@@ -139,6 +139,13 @@ fn host_addresses_keep_their_bytes() {
 }
 
 #[test]
+fn public_addresses_keep_their_bytes() {
+    let entry = PUBLIC_ADDRESSES.entry(&NODE, &vec![([192, 0, 2, 1], 80).into()]);
+
+    assert_eq!(entry.value.as_bytes(), [1, 0, 192, 0, 2, 1, 80]);
+}
+
+#[test]
 fn policy_records_keep_their_bytes() {
     let record = PolicyRecord {
         allow: "a".to_owned(),

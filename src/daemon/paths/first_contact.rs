@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 use weft_api::http::types::{Code, Failure};
 use weft_controller::Controller;
@@ -12,13 +13,17 @@ use weft_core::{
     paths::{PATHS_CAPABILITY, PathKind},
     tables::CAPABILITIES,
 };
-use weft_transport::{Handle, Stopped, host_address::is_own};
+use weft_transport::{Handle, RetryLog, Stopped, host_address::is_own};
+
+use crate::{config::Seed, member};
 
 /// Time limit for the paths. The status reports those that are missing later.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 /// Time without a datagram or a tunnel after which a member is asked why.
 const ASK_AFTER: Duration = Duration::from_secs(1);
 const CHECK_EVERY: Duration = Duration::from_millis(10);
+/// Number of seeds that are asked at once, because one may have just failed.
+const ASKED_MAX: usize = 2;
 
 /// Waits until the members reach this node. Returns the error if it is behind NAT, and cannot use a tunnel.
 pub(crate) async fn until_connected(
@@ -60,6 +65,28 @@ pub(crate) async fn until_connected(
         sleep(CHECK_EVERY).await;
     }
     Ok(None)
+}
+
+/// Waits until one of the seeds has tried to connect to this node. A seed that advertises another address needs a tunnel anyway.
+pub(crate) async fn detect_firewall(
+    handle: &Handle,
+    controller: &Controller,
+    seeds: &[Seed],
+) -> Result<(), Stopped> {
+    let mut members = handle.members().await?;
+    members.retain(|member| !member.ours && member.state.is_alive());
+    if members.is_empty() {
+        return Ok(());
+    }
+    let seeds = member::resolve(seeds, &RetryLog::default()).await;
+    let mut answers: FuturesUnordered<_> = members
+        .into_iter()
+        .filter(|member| seeds.contains(&member.addr))
+        .take(ASKED_MAX)
+        .map(|member| (controller.reachability).detect_firewall(member.node, member.addr))
+        .collect();
+    while answers.next().await.transpose()? == Some(false) {}
+    Ok(())
 }
 
 async fn obstacle(

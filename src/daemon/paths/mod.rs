@@ -3,6 +3,7 @@
 
 pub(super) mod addresses;
 pub(super) mod first_contact;
+pub(super) mod public_addresses;
 
 use std::{
     convert::Infallible,
@@ -40,10 +41,7 @@ pub(super) fn earlier_plan(
     data_dir: Option<&Path>,
     remembered: &[MemberUpdate],
 ) -> PathPlan {
-    let is_member = |node: &NodeId| {
-        let mut members = remembered.iter();
-        members.any(|member| member.identity.node == *node && member.state != MemberStatus::Left)
-    };
+    let is_member = |node: &NodeId| is_remembered(remembered, *node);
     let mut plan = socket
         .map(|socket| PathRules::stored(&namespaces(socket)))
         .unwrap_or_default();
@@ -52,6 +50,12 @@ pub(super) fn earlier_plan(
     plan.tunnels.retain(|node, _| is_member(node));
     plan.relayed.retain(|pair| pair.nodes.iter().all(is_member));
     plan
+}
+
+/// Returns whether a node was a member at the end of the previous run.
+pub(super) fn is_remembered(remembered: &[MemberUpdate], node: NodeId) -> bool {
+    let mut members = remembered.iter();
+    members.any(|member| member.identity.node == node && member.state != MemberStatus::Left)
 }
 
 /// The paths of a node that can use WireGuard.

@@ -24,7 +24,10 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 
 use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expired_alert};
-use crate::core::{model::NodeId, paths::PathPlan};
+use crate::core::{
+    model::NodeId,
+    paths::{PathHistory, PathPlan},
+};
 
 /// Minimum interval between log lines about a rejected certificate.
 const LOG_EVERY: Duration = Duration::from_secs(60);
@@ -41,14 +44,29 @@ struct DialerState {
     runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
     is_muted: AtomicBool,
-    /// The members that are not called at their advertised address.
-    routes: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
+    routes: watch::Sender<StreamRoutes>,
     /// When a rejected certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
     /// One semaphore for each service, so that slow proposals cannot block the leader's heartbeats.
     permits: [Semaphore; Service::ALL.len()],
     /// Closes expired idle connections. Stops when the last clone is dropped.
     _reaper: JoinSet<()>,
+}
+
+/// The members that are not called at their advertised address.
+#[derive(Debug, Default)]
+struct StreamRoutes {
+    planned: BTreeMap<NodeId, SocketAddr>,
+    /// See [`PathHistory::foreign`].
+    foreign: BTreeMap<NodeId, SocketAddr>,
+}
+
+impl StreamRoutes {
+    /// Returns `None` while the member has no tunnel, and is not reached without one.
+    fn find(&self, (to, advertised): PeerAddress) -> Option<SocketAddr> {
+        let direct = (self.foreign.get(&to) != Some(&advertised)).then_some(advertised);
+        self.planned.get(&to).copied().or(direct)
+    }
 }
 
 impl Dialer {
@@ -96,12 +114,21 @@ impl Dialer {
         }
         self.check_unmuted(addr)?;
         let sent = AtomicBool::new(false);
-        let call = self.call_on_route((to, addr), service, &request, &sent);
-        let answer = match tokio::time::timeout(deadline, call).await {
-            Ok(answer) => answer,
-            Err(_late) if sent.load(Ordering::Relaxed) => Err(StreamError::Late { addr, deadline }),
-            Err(_late) => Err(StreamError::NotSent { addr, deadline }),
-        };
+        let mut used = None;
+        let call = self.call_on_route((to, addr), service, &request, &sent, &mut used);
+        let answer = tokio::time::timeout(deadline, call).await;
+        let answer = answer.unwrap_or_else(|_late| {
+            Err(match used {
+                Some(addr) if sent.load(Ordering::Relaxed) => StreamError::Late { addr, deadline },
+                Some(addr) => StreamError::NotSent { addr, deadline },
+                None => {
+                    let source = io::Error::other(
+                        "it is a private address of another site, and there is no tunnel",
+                    );
+                    StreamError::Unreachable { addr, source }
+                }
+            })
+        });
         if answer.as_ref().is_err_and(is_validity_error) {
             self.shared.tls.counters().record_expired();
         }
@@ -140,15 +167,20 @@ impl Dialer {
     #[doc(hidden)]
     pub fn set_routes(&self, plan: &PathPlan) {
         let tunnels = plan.tunnels.iter();
-        let routes = tunnels.filter_map(|(node, tunnel)| Some((*node, tunnel.streams?)));
-        self.shared.routes.send_replace(routes.collect());
+        let planned = tunnels.filter_map(|(node, tunnel)| Some((*node, tunnel.streams?)));
+        (self.shared.routes).send_modify(|routes| routes.planned = planned.collect());
     }
 
-    /// Returns the address at which a member with this advertised one is called.
+    /// Sets the advertised addresses that are not called.
     #[doc(hidden)]
-    pub fn route(&self, to: NodeId, advertised: SocketAddr) -> SocketAddr {
-        let routes = self.shared.routes.borrow();
-        routes.get(&to).copied().unwrap_or(advertised)
+    pub fn set_foreign(&self, history: &PathHistory) {
+        (self.shared.routes).send_modify(|routes| routes.foreign.clone_from(&history.foreign));
+    }
+
+    /// Returns the address at which a member with this advertised one is called; `None` if it has none now.
+    #[doc(hidden)]
+    pub fn route(&self, to: NodeId, advertised: SocketAddr) -> Option<SocketAddr> {
+        self.shared.routes.borrow().find((to, advertised))
     }
 
     fn check_unmuted(&self, addr: SocketAddr) -> Result<(), StreamError> {
@@ -166,16 +198,24 @@ impl Dialer {
         service: Service,
         request: &[u8],
         sent: &AtomicBool,
+        used: &mut Option<SocketAddr>,
     ) -> Result<Bytes, StreamError> {
         let mut routes = self.shared.routes.subscribe();
         loop {
-            let addr = self.route(to, advertised);
-            let is_replaced = |routes: &BTreeMap<NodeId, SocketAddr>| {
-                *routes.get(&to).unwrap_or(&advertised) != addr && !sent.load(Ordering::Relaxed)
+            let route = self.route(to, advertised);
+            *used = route;
+            let is_replaced = |routes: &StreamRoutes| {
+                routes.find((to, advertised)) != route && !sent.load(Ordering::Relaxed)
+            };
+            let call = async {
+                Some(
+                    self.call_with_permit((to, route?), service, request, sent)
+                        .await,
+                )
             };
             tokio::select! {
                 biased;
-                answer = self.call_with_permit((to, addr), service, request, sent) => return answer,
+                Some(answer) = call => return answer,
                 _changed = routes.wait_for(is_replaced).map(drop) => {}
             }
         }
@@ -447,6 +487,48 @@ mod tests {
         drop(dialer);
 
         until(|| server.tls.stats().open == 0).await;
+    }
+
+    #[tokio::test]
+    async fn foreign_address_is_not_called() {
+        let (cluster, server) = served(2).await;
+        let dialer = cluster.dialer(5);
+        let to = server.tls.node();
+        dialer.set_foreign(&PathHistory {
+            foreign: [(to, server.addr)].into(),
+            ..PathHistory::default()
+        });
+
+        let deadline = Duration::from_millis(50);
+        let answer = dialer.call(to, server.addr, Service::Raft, Bytes::new(), deadline);
+
+        assert!(
+            answer
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("another site")
+        );
+    }
+
+    #[tokio::test]
+    async fn timeout_names_the_address_that_was_called() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let called = silent.local_addr().unwrap();
+        let dialer = Cluster::new(1).dialer(5);
+        (dialer.shared.routes).send_modify(|routes| routes.planned = [(NodeId(2), called)].into());
+
+        let advertised = "127.0.0.2:1".parse().unwrap();
+        let deadline = Duration::from_millis(50);
+        let answer = dialer.call(NodeId(2), advertised, Service::Raft, Bytes::new(), deadline);
+
+        assert!(
+            answer
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains(&called.to_string())
+        );
     }
 
     async fn served(node: u64) -> (Cluster, Listening) {

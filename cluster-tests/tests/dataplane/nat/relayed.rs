@@ -181,6 +181,13 @@ async fn check_diagnosis(cluster: &Cluster) -> anyhow::Result<()> {
         let line = until_printed(cluster, HOME, "members", text).await?;
         ensure!(line.trim_end().ends_with(end), "{line}");
     }
+    let metrics = cluster[HOME].client().metrics().await?;
+    for labels in [r#"peer="n1",kind="tunnel""#, r#"peer="n3",kind="relayed""#] {
+        ensure!(
+            metrics.contains(&format!("weft_path_info{{{labels}}} 1")),
+            "{metrics}"
+        );
+    }
     let trace = "trace office backend --port 80";
     until_printed(cluster, OFFICE, trace, "relayed by n1").await?;
     let public = cluster.site(HOME)?.public_address().to_string();

@@ -3,6 +3,7 @@
 //! A *check* calls the member and sends it offers, until the pair is direct or a ping has passed the tunnel. A working tunnel is only
 //! *verified* with pings when there is a doubt. If they are lost, a check begins.
 
+mod evidence;
 mod report;
 
 use std::{
@@ -11,9 +12,10 @@ use std::{
     time::Duration,
 };
 
+use self::evidence::NatEvidence;
 use super::{
-    NodeCard, PairRoute, PathMessage, PathVia, TunnelPlan, calls::PairCalls, message::Greeting,
-    retry::RetryTimer, selector::PathSelector,
+    NodeCard, PairRoute, PathMessage, PathVia, TunnelPlan, calls::PairCalls, history::PairHistory,
+    message::Greeting, retry::RetryTimer, selector::PathSelector,
 };
 use crate::{
     membership::{MemberStatus, SwimMember},
@@ -52,6 +54,8 @@ pub(super) struct PairContext<'a> {
     pub(super) own: NodeCard,
     pub(super) is_behind_nat: bool,
     pub(super) member: Option<&'a SwimMember>,
+    /// The public addresses that the member lists.
+    pub(super) listed: &'a [SocketAddr],
     pub(super) is_overloaded: bool,
     pub(super) relays: &'a BTreeMap<NodeId, SocketAddr>,
     pub(super) new_port: &'a mut dyn FnMut() -> u16,
@@ -75,25 +79,13 @@ struct PairCheck {
     offers: RetryTimer,
 }
 
-/// The evidence of NAT.
-#[derive(Debug, Default)]
-struct NatEvidence {
-    /// The packets of the member come from another address than its advertised one.
-    is_member_translated: bool,
-    /// The member reports the same of this node.
-    is_own_translated: bool,
-    is_member_behind_nat: bool,
-    is_own_behind_nat: bool,
-    /// The advertised addresses of this node and of the member when they last connected the pair.
-    direct_between: Option<[SocketAddr; 2]>,
-}
-
 #[derive(Debug)]
 pub(super) struct PairState {
     node: NodeId,
     card: Option<NodeCard>,
     calls: PairCalls,
     nat: NatEvidence,
+    history: PairHistory,
     /// When a direct pair is checked, unless the member answers on a stream before.
     doubt: Option<Instant>,
     check: Option<PairCheck>,
@@ -129,6 +121,7 @@ impl PairState {
             card: None,
             calls: PairCalls::default(),
             nat: NatEvidence::default(),
+            history: PairHistory::default(),
             doubt: None,
             check: None,
             is_checked: false,
@@ -162,8 +155,8 @@ impl PairState {
         self.check(now);
     }
 
-    pub(super) fn add_address(&mut self, now: Instant, address: SocketAddr, has_worked: bool) {
-        if self.calls.add_address(address, has_worked) {
+    pub(super) fn add_address(&mut self, now: Instant, address: SocketAddr) {
+        if self.calls.add_address(address) {
             self.check = None;
             self.check(now);
         }
@@ -199,6 +192,13 @@ impl PairState {
     /// Begins a check, and sends an offer at once.
     pub(super) fn check(&mut self, now: Instant) {
         self.begin_check(now, now).offers.hurry(now);
+    }
+
+    /// Begins a check without the results of earlier calls.
+    pub(super) fn check_again(&mut self, now: Instant) {
+        self.calls.forget();
+        self.is_checked = false;
+        self.restart_check(now);
     }
 
     /// Begins a check because the member has begun one. An immediate offer would make it begin another.
@@ -241,7 +241,8 @@ impl PairState {
         let is_failing = self.check.is_some();
         if is_failing && self.has_tunnel() {
             self.restart_check(now);
-        } else if !self.is_checked && (checks_all || self.has_tunnel()) {
+        } else if !self.is_checked && (checks_all || self.has_tunnel() || self.history.is_separated)
+        {
             self.check(now);
         }
     }
@@ -251,6 +252,7 @@ impl PairState {
         self.is_checked = false;
         self.is_unsupported = false;
         self.has_dialed = false;
+        self.nat.is_advertised_routed = false;
         self.requested_at = None;
     }
 
@@ -299,10 +301,9 @@ impl PairState {
             self.source = None;
             let card = greeting.card.card;
             self.nat.is_member_translated = source != card.advertised.ip();
-            // The 1:1 NAT of a cloud leads from this address back to the member.
-            if self.nat.is_member_translated && !self.calls.has_other_address() {
-                (self.calls).add_address(SocketAddr::new(source, card.port), false);
-            }
+            self.nat.is_advertised_routed |= !self.nat.is_member_translated;
+            self.nat.call_source =
+                (self.nat.is_member_translated).then(|| SocketAddr::new(source, card.port));
             self.calls.handle_call(now, is_advertised);
             self.join_check(now);
             if !self.calls.is_running() {
@@ -322,8 +323,10 @@ impl PairState {
         self.handle_greeting(now, greeting);
         self.received_at = Some(now);
         self.nat.is_own_translated = is_translated;
+        let advertised = greeting.card.card.advertised;
+        self.nat.is_advertised_routed |= address == advertised;
         let is_first = self.calls.reached(now).is_none();
-        let took = (self.calls).handle_reply(now, address, greeting.card.card.advertised);
+        let took = self.calls.handle_reply(now, address, advertised);
         if let Some(check) = self.check.as_mut().filter(|_| is_first) {
             // The call back takes about as long.
             check.grace = Some(now + took.max(GRACE));
@@ -363,9 +366,7 @@ impl PairState {
         self.nat.is_member_behind_nat = greeting.is_behind_nat;
         self.requested_at = greeting.needs_tunnel.then_some(now);
         self.offered.clone_from(&greeting.relays);
-        if let Some(address) = greeting.called_at {
-            self.calls.add_address(address, false);
-        }
+        self.nat.called_at = greeting.called_at;
         true
     }
 
@@ -466,7 +467,7 @@ impl PairState {
         }
         let is_wanted = self.is_used
             || state.is_some_and(MemberStatus::is_alive)
-            || self.calls.has_other_address()
+            || self.known_address().is_some()
             || self.received_at.is_some_and(|at| now < at + RECENT);
         if !is_wanted && self.check.is_some() {
             self.set_direct();
@@ -478,7 +479,11 @@ impl PairState {
         self.update_selector(context);
         self.select_route(now, context.own.advertised);
         self.ping(now, context.own);
-        self.call(now, context.member);
+        let advertised = self.advertised(context.member);
+        if let Some(advertised) = advertised {
+            self.update_history(context.own.advertised, advertised);
+        }
+        self.call(context, advertised);
         self.offer(now);
         std::mem::take(&mut self.actions)
     }
@@ -508,7 +513,7 @@ impl PairState {
             if self.is_used {
                 tracing::info!(node = %self.node, "advertised addresses connect this node with a member again");
             }
-            self.nat.direct_between = Some([own, card.advertised]);
+            self.history.direct = Some([own, card.advertised]);
             return self.set_direct();
         }
         if !self.needs_tunnel(now) {
@@ -613,17 +618,25 @@ impl PairState {
             .get_or_insert(now + delay + delay * jitter as u32 / 200);
     }
 
-    fn call(&mut self, now: Instant, member: Option<&SwimMember>) {
+    /// Returns the newest address that the member has advertised.
+    fn advertised(&self, member: Option<&SwimMember>) -> Option<SocketAddr> {
         let known = member.map(|member| (member.identity.boot, member.identity.addr));
         let newest = known.max(self.card.map(|card| (card.boot, card.advertised)));
-        let addresses = self.calls.poll(now, newest.map(|(_, address)| address));
+        newest.map(|(_, address)| address)
+    }
+
+    fn call(&mut self, context: &PairContext<'_>, advertised: Option<SocketAddr>) {
+        let now = context.now;
+        let candidates = self.candidates(context);
+        (self.calls).set_rare_addresses(now, &candidates, self.history.foreign);
+        let addresses = self.calls.poll(now, advertised);
         self.actions
             .extend(addresses.into_iter().map(PairAction::Call));
         let age = |since| now.saturating_duration_since(since);
         let delay = match &self.check {
             Some(check) => (age(check.since) / 16).clamp(CALL_EVERY, REPEAT_MAX),
             None if !self.has_tunnel() => return,
-            None if self.has_nat() => RECHECK_WITH_NAT,
+            None if self.history.is_separated && self.has_nat() => RECHECK_WITH_NAT,
             None => (age(self.route_since) / 8).clamp(RECHECK_MIN, RECHECK_MAX),
         };
         self.calls.schedule(now + delay);
@@ -682,33 +695,6 @@ impl PairState {
         self.requested_at.is_some_and(|at| now < at + RECENT)
     }
 
-    fn has_nat(&self) -> bool {
-        let nat = &self.nat;
-        nat.is_member_translated
-            || nat.is_own_translated
-            || nat.is_member_behind_nat
-            || self.calls.has_other_address()
-    }
-
-    /// Also counts a NAT that this node has found with other members.
-    fn may_have_nat(&self) -> bool {
-        self.has_nat() || self.nat.is_own_behind_nat
-    }
-
-    pub(super) fn direct_between(&self) -> Option<[SocketAddr; 2]> {
-        self.nat.direct_between
-    }
-
-    /// Returns whether the current addresses have connected the pair, in this run or as the `earlier` ones.
-    pub(super) fn was_direct(&self, own: SocketAddr, earlier: Option<[SocketAddr; 2]>) -> bool {
-        let nat = &self.nat;
-        let known = nat.direct_between.or(earlier);
-        self.card
-            .is_some_and(|card| known == Some([own, card.advertised]))
-            && !nat.is_member_translated
-            && !nat.is_own_translated
-    }
-
     pub(super) fn has_tunnel(&self) -> bool {
         self.route.is_some()
     }
@@ -729,7 +715,10 @@ impl PairState {
     /// Returns whether it has no state that is worth keeping.
     pub(super) fn is_unused(&self) -> bool {
         let is_waiting = self.doubt.is_some() || self.calls.is_running();
-        !self.was_called() && !is_waiting && self.card.is_none()
+        !self.was_called()
+            && !is_waiting
+            && self.card.is_none()
+            && self.history == PairHistory::default()
     }
 
     pub(super) fn card(&self) -> Option<&NodeCard> {

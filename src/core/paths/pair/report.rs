@@ -5,7 +5,10 @@ use std::{net::SocketAddr, time::Duration};
 use super::{PairCheck, PairState, RECENT, inside_tunnel};
 use crate::{
     model::Instant,
-    paths::{PairRoute, PathFault, PathKind, PeerPath, TunnelPlan, selector::PathSelector},
+    paths::{
+        PairRoute, PathFault, PathKind, PeerPath, TunnelPlan, history::PairHistory,
+        selector::PathSelector,
+    },
 };
 
 /// Duration of a check after which it is reported.
@@ -16,7 +19,7 @@ const FAULT_AFTER: Duration = Duration::from_secs(5);
 pub(in crate::paths) struct PairSummary {
     plan: Option<TunnelPlan>,
     known_address: Option<SocketAddr>,
-    direct_between: Option<[SocketAddr; 2]>,
+    history: PairHistory,
     pub(in crate::paths) port: Option<u16>,
     pub(in crate::paths) is_distant: bool,
     /// The address of the member, if it relays and this node can call it.
@@ -25,6 +28,8 @@ pub(in crate::paths) struct PairSummary {
     pub(in crate::paths) outside: Option<SocketAddr>,
     /// Whether the member is direct and behind NAT, so that this node is likely behind it too.
     pub(in crate::paths) shares_nat: bool,
+    /// Whether a NAT separates the nodes, and neither can call the other.
+    pub(in crate::paths) is_uncalled: bool,
 }
 
 impl PairState {
@@ -37,8 +42,9 @@ impl PairState {
 
     pub(in crate::paths) fn plan(&self) -> Option<TunnelPlan> {
         let card = self.card?;
-        // A connection that this node can open needs no tunnel, and works before the keys are exchanged.
-        let direct = self.dialed().filter(|_| !self.calls.has_failed());
+        // Streams follow the datagrams. During a check they avoid the tunnel, which may need a stream to get its keys.
+        let is_working = self.is_used && self.check.is_none();
+        let direct = (self.dialed()).filter(|_| !is_working && !self.calls.has_failed());
         let tunnel = (self.is_used || self.is_forced).then(|| inside_tunnel(card));
         Some(TunnelPlan {
             card,
@@ -46,7 +52,7 @@ impl PairState {
             redirect: self.selector.as_ref().and_then(PathSelector::redirect),
             round: self.round,
             is_used: self.is_used,
-            has_nat: self.may_have_nat(),
+            has_nat: self.history.is_separated,
             streams: direct.or(tunnel),
         })
     }
@@ -57,17 +63,19 @@ impl PairState {
         PairSummary {
             plan: self.plan(),
             known_address: self.known_address(),
-            direct_between: self.direct_between(),
+            history: self.history,
             port: self.selector.as_ref().map(PathSelector::port),
             is_distant: self.is_used || (self.check.is_some() && self.may_have_nat()),
             relay_address: called.filter(|_| relays),
             outside: called.filter(|_| self.has_tunnel() && self.nat.is_own_translated),
             shares_nat: self.is_checked && self.nat.is_member_behind_nat,
+            is_uncalled: self.has_lasting_obstacle()
+                && (self.uses_port() || !self.has_tunnel() && self.requested_at.is_some()),
         }
     }
 
     pub(in crate::paths) fn view(&self, now: Instant, is_alive: bool) -> PeerPath {
-        let has_nat = self.may_have_nat();
+        let has_nat = self.has_lasting_obstacle();
         let kind = match self.route {
             Some(PairRoute::Port) if self.is_used => {
                 self.relay().map_or(PathKind::Punched, PathKind::Relayed)

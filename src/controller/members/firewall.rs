@@ -1,0 +1,96 @@
+//! Whether this node is behind a stateful firewall without NAT, as a home with IPv6 is.
+//!
+//! Replies pass such a firewall, so gossip seems to work, and no address shows it. The evidence is a member that answers this node, but
+//! cannot connect to it. A broken link fails in both directions, and a firewall that has let members in before counts as a fault.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use tokio::time::sleep;
+use weft_core::{model::NodeId, paths::PairRoute};
+use weft_transport::{Stopped, host_address::host_addresses};
+
+use super::reachability::PeerReachability;
+
+/// Number of failed connections in a row that show a firewall. Overload or the end of a fault may explain one.
+const FAILURES: usize = 2;
+/// Interval at which a running check looks whether a NAT has made it unnecessary.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
+/// Delay until a member that has not answered is asked again.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+impl PeerReachability {
+    /// Asks a member to connect to this node, and reports a firewall to the paths. Returns `false` if the member has not answered.
+    #[doc(hidden)]
+    pub async fn detect_firewall(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+    ) -> Result<bool, Stopped> {
+        let handle = self.handle();
+        if handle.paths().await?.is_behind_nat {
+            return Ok(true);
+        }
+        let own = handle.own_state().await?.identity.addr.ip();
+        let asked = async {
+            for _ in 0..FAILURES {
+                match self.check_reachability(node, address).await {
+                    Ok(answer) if answer.at_advertised || answer.source != own => return Ok(true),
+                    Ok(_) => {}
+                    Err(_silent) => return Ok(false),
+                }
+            }
+            tracing::info!(%node, "a firewall keeps a member from connecting to this node, opening a tunnel");
+            handle.report_firewall(node).await.map(|()| true)
+        };
+        let has_nat = async {
+            while !handle.paths().await?.is_behind_nat {
+                sleep(CHECK_EVERY).await;
+            }
+            Ok(true)
+        };
+        tokio::select! {
+            result = asked => result,
+            result = has_nat => result,
+        }
+    }
+
+    /// Asks each member to which this node opens a tunnel: after a restart, an upgrade, or a join through a host of the same site.
+    pub(crate) async fn watch_for_firewall(self) -> Result<(), Stopped> {
+        let mut plans = self.handle().path_plan();
+        let mut decided = BTreeSet::new();
+        loop {
+            let plan = plans.borrow_and_update().clone();
+            decided.retain(|node| plan.tunnels.contains_key(node));
+            let mut is_pending = false;
+            for (&node, tunnel) in &plan.tunnels {
+                let PairRoute::Dial(address) = tunnel.route else {
+                    continue;
+                };
+                if decided.contains(&node)
+                    || self.was_open_to(address.ip())
+                    || self.detect_firewall(node, address).await?
+                {
+                    decided.insert(node);
+                } else {
+                    is_pending = true;
+                }
+            }
+            tokio::select! {
+                changed = plans.changed() => changed.map_err(|_closed| Stopped)?,
+                () = sleep(RETRY_AFTER), if is_pending => {}
+            }
+        }
+    }
+
+    /// Returns whether a member that is at least as far away has connected to this node. A neighbour does not pass the router.
+    fn was_open_to(&self, member: IpAddr) -> bool {
+        let subnets = host_addresses();
+        let is_neighbour = |ip: &IpAddr| subnets.iter().any(|(subnet, _)| subnet.contains(ip));
+        let mut callers = self.direct_callers().into_iter();
+        callers.any(|caller| is_neighbour(&member) || !is_neighbour(&caller))
+    }
+}
