@@ -18,6 +18,9 @@ use super::{Namespace, inside};
 
 /// Number of public addresses of a site. The provider has the second one, and the site begins with the third.
 const BLOCK: u8 = 16;
+/// With `br_netfilter`, a bridge would pass on reassembled packets instead of their fragments, which a switch never does.
+const AS_SWITCH: &str =
+    "sysctl -eqw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
 const FORWARD_V6: &str = "sysctl -qw net.ipv6.conf.all.forwarding=1";
 /// Makes the IPv6 addresses of new interfaces usable at once.
@@ -447,7 +450,7 @@ impl Lan {
     fn create(&self, router: &Namespace) -> anyhow::Result<()> {
         let Self { gateway, length } = self;
         router.shell(&format!(
-            "ip link add lan type bridge; ip address add {gateway}/{length} dev lan; ip link set lan up"
+            "{AS_SWITCH}; ip link add lan type bridge; ip address add {gateway}/{length} dev lan; ip link set lan up"
         ))?;
         Ok(())
     }
