@@ -238,7 +238,7 @@ impl EmbeddedDaemon {
             embedding: Some(embedding),
             ..StartOptions::new(threads)
         };
-        let daemon = Daemon::start(
+        let daemon = Box::pin(Daemon::start(
             member?,
             is_new,
             store.clone(),
@@ -247,7 +247,7 @@ impl EmbeddedDaemon {
             config,
             options,
             &progress,
-        )
+        ))
         .await?;
         let daemon = crate::until_up(daemon, is_new && !may_found).await?;
         if may_found && self.is_ephemeral() {

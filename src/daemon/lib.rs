@@ -155,9 +155,9 @@ async fn start_parts(
     let listeners = Listeners::open(config, Some(control?)).await?;
     let sockets = Sockets::bind(config.listen)?;
     let member = LocalMember::find(config, &store, &sockets, may_found, &progress).await?;
-    let daemon = Daemon::start(
+    let daemon = Box::pin(Daemon::start(
         member, is_new, store, sockets, listeners, config, options, &progress,
-    )
+    ))
     .await?;
     Ok((until_up(daemon, is_new && !may_found).await?, is_new))
 }

@@ -80,7 +80,7 @@ impl Node {
                 return Err(error);
             }
         };
-        let daemon = Daemon::start(
+        let daemon = Box::pin(Daemon::start(
             member,
             false,
             store,
@@ -89,7 +89,7 @@ impl Node {
             &config,
             StartOptions::new(ProtocolThreads::start()?),
             &progress,
-        )
+        ))
         .await?;
         daemon.until_ready().await?;
         Ok(Self {
