@@ -17,7 +17,7 @@ use weft_transport::{PutError, Stopped};
 
 use super::{
     Controller, ControllerError, Restores,
-    context::{VERSION, pending_removals::FIRST_RETRY},
+    context::{VERSION, local_store::LocalStore, pending_removals::FIRST_RETRY},
 };
 
 /// Time limit for running operations when the node stops.
@@ -69,7 +69,10 @@ impl Controller {
             self.members.clone().report_members().boxed(),
             self.members.clone().publish_paths().boxed(),
             self.members.clone().store_path_history().boxed(),
-            self.reachability.clone().watch_for_firewall().boxed(),
+            self.reachability
+                .clone()
+                .watch_for_firewall(LocalStore::new(&self.parts.store))
+                .boxed(),
             self.publisher.clone().retry_removals().boxed(),
             self.tables.expiry.clone().run().boxed(),
             self.ephemeral.clone().run().boxed(),

@@ -33,6 +33,7 @@ mod golden;
 mod tests;
 
 use std::{
+    net::IpAddr,
     path::Path,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
@@ -75,6 +76,7 @@ const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
 const ACROSS_NAT: &str = "across_nat";
 const DIRECT_PAIRS: &str = "direct_pairs";
+const FARTHEST_CALL: &str = "farthest_call";
 const FOREIGN_ADDRESSES: &str = "foreign_addresses";
 const FORMER_NAMES: &str = "former_names";
 const LEFT: &str = "left";
@@ -236,6 +238,19 @@ impl Store {
         Ok(())
     }
 
+    /// Returns the source of the most distant member that has connected while this node had the address `own`.
+    #[doc(hidden)]
+    pub fn farthest_caller(&self, own: IpAddr) -> Result<Option<IpAddr>, StoreError> {
+        let stored: Option<(IpAddr, IpAddr)> = self.meta(FARTHEST_CALL)?;
+        Ok(stored.and_then(|(address, caller)| (address == own).then_some(caller)))
+    }
+
+    /// Replaces that source. Earlier releases ignore it.
+    #[doc(hidden)]
+    pub fn set_farthest_caller(&self, own: IpAddr, caller: IpAddr) -> Result<(), StoreError> {
+        self.set_meta(FARTHEST_CALL, &codec::encode(&(own, caller)))
+    }
+
     /// Returns the names of members that were removed.
     #[doc(hidden)]
     pub fn former_names(&self) -> Result<Vec<(NodeId, Name)>, StoreError> {
@@ -294,6 +309,7 @@ impl Store {
             meta.remove(LABELS)?;
             meta.remove(ACROSS_NAT)?;
             meta.remove(DIRECT_PAIRS)?;
+            meta.remove(FARTHEST_CALL)?;
             meta.remove(FOREIGN_ADDRESSES)?;
             meta.remove(FORMER_NAMES)?;
             meta.remove(CREATED)?;

@@ -106,7 +106,7 @@ fn every_start_has_a_new_generation_and_boot_id() {
 #[test]
 fn engine_state_is_stored_until_it_is_removed() {
     let directory = directory();
-    let address = |last: u8| std::net::IpAddr::from([10, 0, 0, last]);
+    let address = |last: u8| IpAddr::from([10, 0, 0, last]);
     let store = Store::open(directory.path()).unwrap();
     store.put_engine_network("abc", NetworkId(3)).unwrap();
     store.put_engine_network("def", NetworkId(4)).unwrap();

@@ -9,14 +9,18 @@ use std::{
     time::Duration,
 };
 
+use ipnet::IpNet;
 use tokio::time::sleep;
 use weft_core::{model::NodeId, paths::PairRoute};
 use weft_transport::{Stopped, host_address::host_addresses};
 
 use super::reachability::PeerReachability;
+use crate::context::local_store::LocalStore;
 
 /// Number of failed connections in a row that show a firewall. Overload or the end of a fault may explain one.
 const FAILURES: usize = 2;
+/// Time limit for an answer. An overloaded member waits several times longer than usual for its connection.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 /// Interval at which a running check looks whether a NAT has made it unnecessary.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// Delay until a member that has not answered is asked again.
@@ -37,7 +41,7 @@ impl PeerReachability {
         let own = handle.own_state().await?.identity.addr.ip();
         let asked = async {
             for _ in 0..FAILURES {
-                match self.check_reachability(node, address).await {
+                match self.check_within(node, address, ANSWER_WITHIN).await {
                     Ok(answer) if answer.at_advertised || answer.source != own => return Ok(true),
                     Ok(_) => {}
                     Err(_silent) => return Ok(false),
@@ -59,10 +63,15 @@ impl PeerReachability {
     }
 
     /// Asks each member to which this node opens a tunnel: after a restart, an upgrade, or a join through a host of the same site.
-    pub(crate) async fn watch_for_firewall(self) -> Result<(), Stopped> {
+    pub(crate) async fn watch_for_firewall(self, store: LocalStore) -> Result<(), Stopped> {
         let mut plans = self.handle().path_plan();
+        let mut callers = self.direct_callers();
+        let own = self.handle().own_state().await?.identity.addr.ip();
+        let mut farthest = FarthestCaller::read(store, own).await;
         let mut decided = BTreeSet::new();
         loop {
+            let current = callers.borrow_and_update().clone();
+            farthest.update(current).await;
             let plan = plans.borrow_and_update().clone();
             decided.retain(|node| plan.tunnels.contains_key(node));
             let mut is_pending = false;
@@ -71,7 +80,7 @@ impl PeerReachability {
                     continue;
                 };
                 if decided.contains(&node)
-                    || self.was_open_to(address.ip())
+                    || farthest.was_open_to(address.ip())
                     || self.detect_firewall(node, address).await?
                 {
                     decided.insert(node);
@@ -81,16 +90,57 @@ impl PeerReachability {
             }
             tokio::select! {
                 changed = plans.changed() => changed.map_err(|_closed| Stopped)?,
+                Ok(()) = callers.changed() => {}
                 () = sleep(RETRY_AFTER), if is_pending => {}
             }
         }
     }
+}
 
-    /// Returns whether a member that is at least as far away has connected to this node. A neighbour does not pass the router.
+/// The most distant member that has connected to this node at its current address. A neighbour does not pass the router.
+struct FarthestCaller {
+    store: LocalStore,
+    own: IpAddr,
+    subnets: Vec<IpNet>,
+    caller: Option<IpAddr>,
+}
+
+impl FarthestCaller {
+    async fn read(store: LocalStore, own: IpAddr) -> Self {
+        let stored = store.access(move |store| store.farthest_caller(own)).await;
+        let caller = stored.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read whether members have reached this node, checking again");
+            None
+        });
+        let subnets = host_addresses()
+            .into_iter()
+            .map(|(subnet, _)| subnet)
+            .collect();
+        Self {
+            store,
+            own,
+            subnets,
+            caller,
+        }
+    }
+
+    async fn update(&mut self, callers: BTreeSet<IpAddr>) {
+        let own = self.own;
+        for caller in callers {
+            if self.was_open_to(caller) {
+                continue;
+            }
+            self.caller = Some(caller);
+            let stored = (self.store).access(move |store| store.set_farthest_caller(own, caller));
+            if let Err(error) = stored.await {
+                tracing::warn!(%error, "cannot store that members reach this node");
+            }
+        }
+    }
+
+    /// Returns whether a member that is at least as far away has connected.
     fn was_open_to(&self, member: IpAddr) -> bool {
-        let subnets = host_addresses();
-        let is_neighbour = |ip: &IpAddr| subnets.iter().any(|(subnet, _)| subnet.contains(ip));
-        let mut callers = self.direct_callers().into_iter();
-        callers.any(|caller| is_neighbour(&member) || !is_neighbour(&caller))
+        let is_neighbour = |ip: IpAddr| self.subnets.iter().any(|subnet| subnet.contains(&ip));
+        (self.caller).is_some_and(|caller| is_neighbour(member) || !is_neighbour(caller))
     }
 }

@@ -14,7 +14,7 @@ use std::{
 
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tracing_mutex::stdsync::Mutex;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
@@ -81,7 +81,7 @@ struct LastCall {
 pub(crate) struct Callers {
     last: Mutex<BTreeMap<NodeId, LastCall>>,
     /// The sources of all calls outside the tunnels since the start.
-    direct: Mutex<BTreeSet<IpAddr>>,
+    direct: watch::Sender<BTreeSet<IpAddr>>,
     /// The address at which a member without other contacts last reached this node, if it is not the advertised one.
     called_at: Mutex<Option<(IpAddr, Instant)>>,
     /// The source of the last call with the certificate of this node.
@@ -91,10 +91,9 @@ pub(crate) struct Callers {
 impl Callers {
     fn record(&self, node: NodeId, source: IpAddr) {
         if wireguard_node(Vtep(source)).is_none() {
-            let mut direct = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
-            if direct.len() < CALLERS_MAX {
-                direct.insert(source.to_canonical());
-            }
+            self.direct.send_if_modified(|direct| {
+                direct.len() < CALLERS_MAX && direct.insert(source.to_canonical())
+            });
         }
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.len() < CALLERS_MAX || last.contains_key(&node) {
@@ -155,9 +154,8 @@ impl PeerReachability {
         &self.handle
     }
 
-    pub(super) fn direct_callers(&self) -> BTreeSet<IpAddr> {
-        let direct = self.callers.direct.lock();
-        direct.unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn direct_callers(&self) -> watch::Receiver<BTreeSet<IpAddr>> {
+        self.callers.direct.subscribe()
     }
 
     /// Replaces the faults that the task `source` reported before.
@@ -223,6 +221,15 @@ impl PeerReachability {
         node: NodeId,
         addr: SocketAddr,
     ) -> Result<Reachability, StreamError> {
+        self.check_within(node, addr, ANSWER_WITHIN).await
+    }
+
+    pub(super) async fn check_within(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+        limit: Duration,
+    ) -> Result<Reachability, StreamError> {
         let ours = self.handle.own_state().await;
         let member =
             ours.map_err(|stopped| StreamError::Refused(CallRejection(stopped.to_string())))?;
@@ -232,7 +239,7 @@ impl PeerReachability {
         });
         let service = Service::Reachability;
         let dialer = &self.dialer;
-        let answer = dialer.call_directly(node, addr, service, &request, ANSWER_WITHIN);
+        let answer = dialer.call_directly(node, addr, service, &request, limit);
         codec::decode(&answer.await?).map_err(|malformed| StreamError::BadAnswer {
             addr,
             reason: malformed.to_string(),

@@ -1,5 +1,7 @@
 //! A partial outage in a cluster without NAT has no lasting effect.
 
+use std::{path::Path, time::Duration};
+
 use anyhow::{bail, ensure};
 use cluster_tests::cluster::{Cluster, PacketRule, Site};
 
@@ -42,5 +44,36 @@ async fn cut_changes_neither_new_networks_nor_voters() -> anyhow::Result<()> {
     cluster.until_path(one, other, "direct").await?;
     until_healthy(&cluster).await?;
     check("long-after").await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn firewall_that_opens_late_or_closes_during_a_restart_leaves_networks_plain()
+-> anyhow::Result<()> {
+    const CALLS: &str = "oifname lan tcp dport 9338";
+    let [first, early, late] = [0, 1, 2];
+    let mut cluster = Cluster::start_in(WEFT, &[const { Site::Public }; 3], 2).await?;
+    cluster.site(late)?.block(CALLS)?;
+    cluster.add()?;
+    cluster[late].listen_by_default();
+    cluster.join_at(late, first).await?;
+    cluster.until_path(first, late, "tunnel").await?;
+
+    cluster.site(late)?.unblock()?;
+
+    for at in [first, early] {
+        cluster.until_path(at, late, "direct").await?;
+    }
+    until_healthy(&cluster).await?;
+    ensure!(!create_default_network(&cluster, late, "opened").await?);
+
+    cluster.site(early)?.block(CALLS)?;
+    cluster[early].restart_with(Path::new(WEFT)).await?;
+    cluster.until_path(first, early, "tunnel").await?;
+    // The check for a firewall would take half of this time, and has no result here to wait for.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+
+    ensure!(!create_default_network(&cluster, early, "closed").await?);
     cluster.end().await
 }

@@ -633,10 +633,12 @@ impl PairState {
         self.actions
             .extend(addresses.into_iter().map(PairAction::Call));
         let age = |since| now.saturating_duration_since(since);
+        // A firewall may be opened at any time, and a call that it drops costs little.
+        let may_open = self.route == Some(PairRoute::Listen) && self.nat.is_advertised_routed;
         let delay = match &self.check {
             Some(check) => (age(check.since) / 16).clamp(CALL_EVERY, REPEAT_MAX),
             None if !self.has_tunnel() => return,
-            None if self.history.is_separated && self.has_nat() => RECHECK_WITH_NAT,
+            None if self.history.is_separated && self.has_nat() && !may_open => RECHECK_WITH_NAT,
             None => (age(self.route_since) / 8).clamp(RECHECK_MIN, RECHECK_MAX),
         };
         self.calls.schedule(now + delay);
