@@ -13,7 +13,7 @@ use weft_api::{
 };
 use weft_core::{
     diagnosis::{label, list},
-    model::{ContainerLabels, printable},
+    model::{ContainerLabels, Name, printable},
     policy::{ALLOW, AllowList, MODE_OPTION},
 };
 use weft_transport::clock;
@@ -87,7 +87,7 @@ async fn watch(client: &Client, output: Output, network: Option<&str>) -> Result
             for denial in &of_network.denials {
                 let flow = format!(
                     "{network}: {} -> {} {}",
-                    denial.client,
+                    clients(denial),
                     denial.server,
                     port(denial)
                 );
@@ -180,7 +180,7 @@ fn show_denials(network: &NetworkDenials) -> String {
     let mut table = Listing::new(&["FROM", "TO", "PORT", "PACKETS", "LAST", "TO PERMIT IT"]);
     for denial in &network.denials {
         let cells = vec![
-            denial.client.to_string(),
+            clients(denial),
             denial.server.clone(),
             port(denial),
             denial.packets.to_string(),
@@ -208,6 +208,11 @@ fn show_denials(network: &NetworkDenials) -> String {
         text += "\nno label is proposed for flows that need another alias, all ports, or more ports than fit into a label\n";
     }
     text
+}
+
+fn clients(denial: &Denial) -> String {
+    let names = [&denial.client].into_iter().chain(&denial.other_clients);
+    Vec::from_iter(names.map(Name::as_str)).join(", ")
 }
 
 fn port(denial: &Denial) -> String {

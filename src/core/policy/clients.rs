@@ -8,6 +8,9 @@ use crate::model::{ComposeService, Name};
 /// Minimum number of hexadecimal digits in a name that an engine derives from an id.
 const SHORT_ID: usize = 12;
 
+/// Maximum number of further containers that a row of the audit names.
+const OTHER_CLIENTS_MAX: usize = 8;
+
 /// The names of a container or host, which may have ended.
 #[derive(Clone, Copy)]
 pub(super) struct ClientNames<'a> {
@@ -33,6 +36,8 @@ pub(super) struct KnownClients {
     groups: BTreeMap<PolicySource, BTreeSet<ClientGroup>>,
     /// The sources that include all members of a group.
     common: BTreeMap<ClientGroup, BTreeSet<PolicySource>>,
+    /// The containers of each group that is only guessed from their names.
+    guessed: BTreeMap<ClientGroup, BTreeSet<Name>>,
 }
 
 impl ClientNames<'_> {
@@ -97,10 +102,22 @@ impl KnownClients {
                 .or_default()
                 .insert(group.clone());
         }
+        if matches!(&group, ClientGroup::Unnamed(aliases) if !aliases.contains(&PolicySource::Host))
+        {
+            let names = self.guessed.entry(group.clone()).or_default();
+            names.insert(client.name.clone());
+        }
         self.common
             .entry(group)
             .and_modify(|common| common.retain(|source| client.sources.contains(source)))
             .or_insert_with(|| client.sources.clone());
+    }
+
+    /// Returns the further containers of a client's group, if only their names suggest that they are its replicas.
+    pub(super) fn guessed_replicas(&self, client: ClientNames<'_>) -> Vec<Name> {
+        let names = self.guessed.get(&client.group()).into_iter().flatten();
+        let others = names.filter(|name| *name != client.name);
+        others.take(OTHER_CLIENTS_MAX).cloned().collect()
     }
 
     /// Returns a source that includes the whole group of a known client, and no other service. `None` if it needs another alias.

@@ -53,7 +53,10 @@ pub struct DeniedFlow {
 pub struct Denial {
     /// The container or host that has sent the last packet.
     pub client: Name,
-    /// The sources that include it.
+    /// Up to eight further containers of this row. They have the same aliases, and names that look generated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_clients: Vec<Name>,
+    /// The sources that include the client.
     pub sources: BTreeSet<PolicySource>,
     /// The Compose service of the client.
     client_service: Option<ComposeService>,
@@ -290,6 +293,7 @@ impl PolicySnapshot {
                 continue;
             }
             if denial.address.is_none() {
+                denial.other_clients = clients.guessed_replicas(denial.names());
                 let source = clients.exclusive_source(denial.names());
                 denial.allow = source.map(|source| Permission::new(source, denial.port));
             }
@@ -364,6 +368,7 @@ fn name(
     let port = port.filter(|_| number != 0);
     let stray = Denial {
         client: client.record.name.clone(),
+        other_clients: Vec::new(),
         sources: client.sources.clone(),
         client_service: client.service.clone(),
         server_service: None,

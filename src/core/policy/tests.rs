@@ -252,9 +252,10 @@ fn names_of_containers_do_not_split_a_service() {
 
 #[test]
 fn shared_alias_is_proposed_only_for_containers_with_random_names() {
-    for (names, expected) in [
-        (["billing", "blog"], "billing:80"),
-        (["happy_curie", "sad_bohr"], "backend:80"),
+    for (names, expected, also_shown) in [
+        (["billing", "blog"], "billing:80", None),
+        (["happy_curie", "sad_bohr"], "backend:80", Some("sad_bohr")),
+        (["my_shop", "my_blog"], "backend:80", Some("my_blog")),
     ] {
         let mut lab = PolicyLab::with_database();
         for (number, name) in (2..).zip(names) {
@@ -270,6 +271,8 @@ fn shared_alias_is_proposed_only_for_containers_with_random_names() {
         let log = lab.record(&[(2, 80)]);
 
         assert_eq!(lab.proposals(&log), [expected]);
+        let others = &lab.merge(&log).denials[0].other_clients;
+        assert_eq!(others.first().map(Name::as_str), also_shown);
     }
 }
 
