@@ -395,6 +395,7 @@ async fn follow_health(
         container: container.container_id.clone(),
         aliases: aliases(container),
         unapplied_options: unapplied_options(&added, described.is_internal()),
+        is_of_cni: false,
     };
     if podman_health::start(&followed).is_err() {
         let _ = set_health(true).await;

@@ -53,12 +53,16 @@ pub(super) struct FollowedContainer {
     pub(super) aliases: Vec<DnsName>,
     /// The names of the options of Podman's network that Weft does not apply.
     pub(super) unapplied_options: Vec<String>,
+    /// Whether only the storage is reported. With CNI, the labels come from the configuration, and health is not followed.
+    pub(super) is_of_cni: bool,
 }
 
 /// Starts the process, and does not wait for it.
 pub(super) fn start(followed: &FollowedContainer) -> io::Result<()> {
     let mut command = std::process::Command::new("/proc/self/exe");
     command.arg0("weft").arg(ARGUMENT).process_group(0);
+    // With this variable, the program would run as a plugin.
+    command.env_remove("CNI_COMMAND");
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -81,6 +85,11 @@ impl FollowedContainer {
         let begun = wall().0;
         // Without an answer, the container counts as healthy.
         let inspected = self.inspect().await;
+        if self.is_of_cni {
+            let mut unsent = self.describe(&inspected, &ContainerLabels::new());
+            self.report(&mut unsent, None).await;
+            return Ok(());
+        }
         let own = own_labels(&inspected).await;
         let mut labels = own.report(&self.unapplied_options);
         let ports = [
@@ -105,7 +114,7 @@ impl FollowedContainer {
         };
         let sandbox = inspected["NetworkSettings"]["SandboxKey"].clone();
         drop(inspected);
-        if !self.report(&mut unsent, &update).await || !is_followed {
+        if !self.report(&mut unsent, Some(&update)).await || !is_followed {
             return Ok(());
         }
         let since = format!("--since={}.{:03}", begun / 1_000, begun % 1_000);
@@ -146,7 +155,7 @@ impl FollowedContainer {
                 }
                 Some(_) => continue,
             });
-            if !self.report(&mut unsent, &update).await {
+            if !self.report(&mut unsent, Some(&update)).await {
                 return Ok(());
             }
         }
@@ -185,7 +194,11 @@ impl FollowedContainer {
     }
 
     /// Returns `false` if the endpoint does not exist, or the daemon is of an older release.
-    async fn report(&self, unsent: &mut Option<PodmanReport>, update: &UpdateEndpoint) -> bool {
+    async fn report(
+        &self,
+        unsent: &mut Option<PodmanReport>,
+        update: Option<&UpdateEndpoint>,
+    ) -> bool {
         let (client, endpoint) = (Client::new(&self.socket), self.endpoint.to_string());
         for _ in 0..RETRY.0 {
             if let Some(report) = unsent.as_ref() {
@@ -199,6 +212,9 @@ impl FollowedContainer {
                 }
                 *unsent = None;
             }
+            let Some(update) = update else {
+                break;
+            };
             match client
                 .endpoint_update(&self.network, &endpoint, update)
                 .await

@@ -238,7 +238,7 @@ async fn start_hosts(count: u8, options: &str) -> anyhow::Result<Engines> {
 }
 
 /// Waits until exactly these containers run, and the status has no problem.
-async fn until_running(host: &EngineHost, expected: &[&str]) -> anyhow::Result<()> {
+pub(super) async fn until_running(host: &EngineHost, expected: &[&str]) -> anyhow::Result<()> {
     until(&format!("{expected:?} run"), async || {
         host.weft(&["status", "--check"]).await?.done()?;
         let listed = docker(host, "ps --format {{.Names}}").await?;

@@ -5,6 +5,7 @@ mod applications;
 mod beside_engine;
 mod boot;
 mod clients;
+mod cni_podman;
 mod created;
 mod drop_in;
 mod encrypted;

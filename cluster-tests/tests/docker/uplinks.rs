@@ -23,7 +23,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{WEFT, created::docker, instructions::until_status, until_driver};
+use crate::{WEFT, boot::until_running, created::docker, instructions::until_status, until_driver};
 
 const SERVER: &str = "httpd -f -h /www";
 /// The options of a protected container.
@@ -32,7 +32,7 @@ const REMOVE_RULES: &str = "iptables -P FORWARD ACCEPT; nft flush ruleset";
 const AUDIT_WARNING: &str = "the audit of network app does not record";
 
 /// The namespaces of a client and a server, and the open ways between them.
-type ExpectedWays<'a> = (&'a Path, &'a Path, &'a [&'a str]);
+pub(super) type ExpectedWays<'a> = (&'a Path, &'a Path, &'a [&'a str]);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and nft"]
@@ -94,6 +94,40 @@ async fn policy_applies_at_every_address_without_the_rules_of_the_engine() -> an
 
     docker(host, "rm --force db cache web").await?;
     until_tables(host, 0).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and nft"]
+async fn encrypted_network_stays_closed_after_a_boot() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+    let host = engines.host(0);
+    create_network(host, "app", "-o encrypted=true -o weft.policy=enforce").await?;
+    start(host, "db", &format!("{GUARDED} --restart always")).await?;
+    start(host, "web", "--network app --restart always").await?;
+    start(host, "stranger", "--network bridge --restart always").await?;
+    docker(host, "network connect bridge db").await?;
+
+    engines.reboot(0).await?;
+    let host = engines.host(0);
+    host.start_weft(&[])?;
+    host.until_up().await?;
+    host.start_engine()?;
+    until_running(host, &["db", "stranger", "web"]).await?;
+
+    let db = namespace_of(host, "db").await?;
+    let web = namespace_of(host, "web").await?;
+    let stranger = namespace_of(host, "stranger").await?;
+    // The engine numbers the interfaces in any order.
+    until_open(&host.network_namespace(), &db, &[&bridge_way(&db)?]).await?;
+    until_tables(host, 2).await?;
+    until("web reaches db", async || {
+        let page = docker(host, "exec web wget -qO- http://db./").await?;
+        Ok(Observation::when(page.contains("hello from web"), || page))
+    })
+    .await?;
+    ensure_access(&[(&stranger, &db, &[]), (&stranger, &web, &[])]).await?;
     engines.end()
 }
 
@@ -369,6 +403,13 @@ fn way(address: &ListedAddress) -> String {
     format!("{}/{kind}", address.interface)
 }
 
+/// Returns the way of a container's address in Docker's default bridge, which has its default route.
+fn bridge_way(container: &Path) -> anyhow::Result<String> {
+    let route = inside(container, &["ip", "route", "show", "default"])?;
+    let mut words = route.split_whitespace().skip_while(|word| *word != "dev");
+    Ok(format!("{}/4", words.nth(1).context("no default route")?))
+}
+
 /// Connects to port 80 of each address.
 async fn open_ways(
     client: &Path,
@@ -389,7 +430,7 @@ async fn open_ways(
 }
 
 /// Waits until at least these ways are open.
-async fn until_open(client: &Path, server: &Path, ways: &[&str]) -> anyhow::Result<()> {
+pub(super) async fn until_open(client: &Path, server: &Path, ways: &[&str]) -> anyhow::Result<()> {
     until(&format!("{ways:?} are open"), async || {
         let mut addresses = ListedAddress::all(server)?;
         addresses.retain(|address| ways.contains(&way(address).as_str()));
@@ -402,7 +443,7 @@ async fn until_open(client: &Path, server: &Path, ways: &[&str]) -> anyhow::Resu
 }
 
 /// Tries every address that the kernel lists for each server, and checks that exactly the expected ways are open.
-async fn ensure_access(expected: &[ExpectedWays<'_>]) -> anyhow::Result<()> {
+pub(super) async fn ensure_access(expected: &[ExpectedWays<'_>]) -> anyhow::Result<()> {
     let mut checks = Vec::new();
     for (row, &(client, server, ways)) in expected.iter().enumerate() {
         let own = ListedAddress::all(client)?;
@@ -419,7 +460,7 @@ async fn ensure_access(expected: &[ExpectedWays<'_>]) -> anyhow::Result<()> {
     try_join_all(checks).await.map(drop)
 }
 
-async fn until_access(what: &str, expected: &[ExpectedWays<'_>]) -> anyhow::Result<()> {
+pub(super) async fn until_access(what: &str, expected: &[ExpectedWays<'_>]) -> anyhow::Result<()> {
     until(what, async || {
         ensure_access(expected).await.map(Observation::Satisfied)
     })

@@ -1,6 +1,6 @@
 //! CNI commands that need the daemon. The attachment of a container is an endpoint of this node.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weft_api::{
@@ -10,9 +10,13 @@ use weft_api::{
         types::{Endpoint, EndpointState},
     },
 };
+use weft_controller::PodmanReport;
 
 use super::{
-    super::attachments::{Attachments, ContainerInterface},
+    super::{
+        attachments::{Attachments, ContainerInterface},
+        podman_health::{self, FollowedContainer},
+    },
     CniError,
     configuration::CniConfig,
     result::{SandboxInterface, add_resolver, append, result, uplink_part},
@@ -89,7 +93,25 @@ impl NetworkClient {
                 }
             }
         }
+        if PodmanReport::is_expected_for(Path::new(&to.netns)) {
+            self.follow_renames(&to.interface, &endpoint);
+        }
         Ok(result)
+    }
+
+    /// Lets the daemon follow `podman rename`.
+    fn follow_renames(&self, interface: &ContainerInterface, endpoint: &Endpoint) {
+        let followed = FollowedContainer {
+            socket: self.client.socket().to_owned(),
+            network: self.network.clone(),
+            endpoint: endpoint.id,
+            container: interface.container.clone(),
+            aliases: self.configuration.aliases(),
+            unapplied_options: Vec::new(),
+            is_of_cni: true,
+        };
+        // The container can run without the report, and the status warns if a policy needs it.
+        let _ = podman_health::start(&followed);
     }
 
     /// Returns the uplink of an attachment, if it has one.

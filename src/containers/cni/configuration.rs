@@ -274,6 +274,13 @@ impl CniConfig {
         let pod = arg("K8S_POD_NAME").or_else(|| arg("NERDCTL_CNI_DHCP_HOSTNAME"));
         let first = pod.map_or_else(|| name_of(container), str::to_owned);
         let in_namespace = arg("K8S_POD_NAMESPACE").map(|space| format!("{first}.{space}"));
+        let own = [Some(first), in_namespace].into_iter().flatten();
+        let own = own.filter_map(|name| DnsName::new(&name).ok());
+        own.chain(self.aliases()).take(NAMES_MAX).collect()
+    }
+
+    /// Returns the names that the runtime gives a container beside its own.
+    pub(super) fn aliases(&self) -> Vec<DnsName> {
         let aliases: Vec<&String> = match &self.runtime.aliases {
             ContainerAliases::All(names) => names.iter().collect(),
             ContainerAliases::ByNetwork(all) => {
@@ -281,10 +288,10 @@ impl CniConfig {
                 ours.flatten().flatten().collect()
             }
         };
-        let all = [Some(first), in_namespace].into_iter().flatten();
-        let all = all.chain(aliases.into_iter().cloned());
-        let names = all.filter_map(|name| DnsName::new(&name).ok());
-        names.take(NAMES_MAX).collect()
+        let names = aliases
+            .into_iter()
+            .filter_map(|name| DnsName::new(name).ok());
+        names.take(NAMES_MAX - 1).collect()
     }
 }
 

@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
-    time::sleep,
+    time::{Instant, sleep, sleep_until},
 };
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     keys::{SERVICE, TRAEFIK_NAME},
-    model::{DnsName, EndpointId, NetworkId, NetworkRecord, printable},
+    model::{DnsName, EndpointId, EndpointRecord, NetworkId, NetworkRecord, printable},
     policy::NetworkPolicy,
     services::labels,
     tables::{CONTAINER_LABELS, POLICY},
@@ -42,10 +42,10 @@ use crate::{
 
 /// Interval at which the storage is checked for changes, and a failed comparison is repeated.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Interval of comparisons without a change. An endpoint of another runtime may have released a name.
+/// Interval of complete comparisons. An endpoint of another runtime may have released a name.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
 
-/// `PUT /v1/networks/{network}/endpoints/{endpoint}/podman`: the container of an endpoint. Only Weft's plugin for Podman sends it.
+/// `PUT /v1/networks/{network}/endpoints/{endpoint}/podman`: the container of an endpoint. Only Weft's plugins for Podman send it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PodmanReport {
@@ -103,30 +103,41 @@ impl Endpoints {
     /// Renames endpoints until the node stops. It has no timer while there is no Podman container.
     pub(crate) async fn follow_podman_names(self) -> Result<(), Stopped> {
         let log = RetryLog::default();
+        let mut next_complete = Instant::now();
         loop {
-            match self.compare_podman_names().await {
-                Ok(listed) if listed.networks.is_empty() && listed.failures.is_empty() => {
+            let is_complete = next_complete <= Instant::now();
+            if is_complete {
+                next_complete = Instant::now() + COMPARE_EVERY;
+            }
+            match self.compare_podman_names(is_complete).await {
+                Ok(listed) if listed.lists.is_empty() && listed.failures.is_empty() => {
                     self.podman.reported.notified().await;
                 }
                 Ok(listed) => tokio::select! {
                     () = self.podman.reported.notified() => {}
                     () = until_stale(listed.lists) => {}
-                    () = sleep(COMPARE_EVERY) => {}
+                    () = sleep_until(next_complete) => {}
                 },
                 Err(ControllerError::Stopped) => return Ok(()),
                 Err(error) => {
                     if log.is_new(&error) {
                         tracing::warn!(%error, "cannot apply the names of Podman containers, retrying");
                     }
+                    next_complete = Instant::now();
                     sleep(CHECK_EVERY).await;
                 }
             }
         }
     }
 
-    /// After an error, the other networks are still compared.
-    async fn compare_podman_names(&self) -> Result<ListedNames, ControllerError> {
-        let listed = self.store.access(ListedNames::read).await?;
+    /// After an error, the other networks are still compared. Only a complete comparison includes the endpoints that have the name
+    /// of their container, so that a start does not lock the network for longer with each container.
+    async fn compare_podman_names(
+        &self,
+        is_complete: bool,
+    ) -> Result<ListedNames, ControllerError> {
+        let read = move |store: &Store| ListedNames::read(store, is_complete);
+        let listed = self.store.access(read).await?;
         self.podman.failures.send_replace(listed.failures.clone());
         let mut outcome = Ok(());
         for (network, containers) in &listed.networks {
@@ -163,6 +174,11 @@ impl Endpoints {
 }
 
 impl PodmanReport {
+    /// Returns whether the network namespace with this path is one of Podman.
+    pub fn is_expected_for(sandbox: &Path) -> bool {
+        is_of_podman(sandbox)
+    }
+
     /// Updates the labels that are derived from the name of an endpoint. Returns whether one has changed.
     fn update_defaults(&self, network: &NetworkRecord, endpoint: &mut StoredEndpoint) -> bool {
         let stored = properties::record(endpoint, CONTAINER_LABELS);
@@ -183,13 +199,13 @@ impl PodmanReport {
 }
 
 impl ListedNames {
-    fn read(store: &Store) -> Result<Self, StoreError> {
+    fn read(store: &Store, is_complete: bool) -> Result<Self, StoreError> {
         let mut listed = Self::default();
         for (id, json) in store.podman_reports()? {
-            let network =
-                store.query_endpoints(|own| own.get(id).map(|stored| stored.record.network))?;
-            if let Some(network) = network
-                && let Err(error) = listed.add(network, id, &json)
+            let record =
+                store.query_endpoints(|own| own.get(id).map(|stored| stored.record.clone()))?;
+            if let Some(record) = record
+                && let Err(error) = listed.add(&record, &json, is_complete)
             {
                 listed.failures.insert(id, error.to_string());
             }
@@ -199,23 +215,26 @@ impl ListedNames {
 
     fn add(
         &mut self,
-        network: NetworkId,
-        endpoint: EndpointId,
+        endpoint: &EndpointRecord,
         json: &[u8],
+        is_complete: bool,
     ) -> std::io::Result<()> {
         let report: PodmanReport = serde_json::from_slice(json)?;
         if report.is_pod {
             return Ok(());
         }
         let name = self.lists.name(&report.container, &report.directories)?;
+        if !is_complete && name == endpoint.name.as_str() {
+            return Ok(());
+        }
         let own = DnsName::new(&name).into_iter();
         let names = EndpointNames {
-            endpoint,
+            endpoint: endpoint.id,
             names: own.chain(report.aliases.iter().cloned()).collect(),
             is_complete: true,
         };
         self.networks
-            .entry(network)
+            .entry(endpoint.network)
             .or_default()
             .push((names, report));
         Ok(())
@@ -247,7 +266,7 @@ impl PodmanNames {
                     Some(reason) => (printable(reason), "let the daemon read Podman's storage"),
                     None if lacks_report(store, record.id)? => (
                         "its storage is unknown".to_owned(),
-                        "restart it with Podman 5, and without options such as --root",
+                        "restart it, without options of Podman such as --root",
                     ),
                     None => continue,
                 };

@@ -67,6 +67,11 @@ impl ContainerLists {
         Err(io::Error::other(reason))
     }
 
+    /// Returns whether no name was requested.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns whether a file has changed since it was read.
     pub(super) fn is_stale(&self) -> bool {
         self.0
