@@ -80,6 +80,7 @@ const FARTHEST_CALL: &str = "farthest_call";
 const FOREIGN_ADDRESSES: &str = "foreign_addresses";
 const FORMER_NAMES: &str = "former_names";
 const LEFT: &str = "left";
+const LISTED_ADDRESSES: &str = "listed_addresses";
 const CREATED: &str = "created";
 
 /// The open data file. Clones share it; it is closed when the last one is dropped.
@@ -219,6 +220,7 @@ impl Store {
             direct: self.meta(DIRECT_PAIRS)?.unwrap_or_default(),
             separated: self.meta(ACROSS_NAT)?.unwrap_or_default(),
             foreign: self.meta(FOREIGN_ADDRESSES)?.unwrap_or_default(),
+            listed: self.meta(LISTED_ADDRESSES)?.unwrap_or_default(),
         })
     }
 
@@ -234,6 +236,9 @@ impl Store {
         }
         if stored.foreign != history.foreign {
             self.set_meta(FOREIGN_ADDRESSES, &codec::encode(&history.foreign))?;
+        }
+        if stored.listed != history.listed {
+            self.set_meta(LISTED_ADDRESSES, &codec::encode(&history.listed))?;
         }
         Ok(())
     }
@@ -312,6 +317,7 @@ impl Store {
             meta.remove(FARTHEST_CALL)?;
             meta.remove(FOREIGN_ADDRESSES)?;
             meta.remove(FORMER_NAMES)?;
+            meta.remove(LISTED_ADDRESSES)?;
             meta.remove(CREATED)?;
             meta.remove(policies::POLICIES)?;
             Ok(())

@@ -4,13 +4,24 @@ use anyhow::Context;
 use serde_json::Value;
 
 use super::{
-    Cluster, Namespace, Node, Observation, PacketRule, Site, SiteNetwork, Underlay, until,
+    Cluster, Namespace, Node, Observation, PacketRule, Profile, Site, SiteNetwork, Underlay, until,
 };
 
 impl Cluster {
     /// Starts nodes with the default listen address on the first hosts of these sites. All join through the first one.
     pub async fn start_in(program: &str, sites: &[Site], count: usize) -> anyhow::Result<Self> {
+        Self::start_in_with(program, sites, count, Profile::Lan).await
+    }
+
+    /// As [`Self::start_in`], with the given failure detector profile.
+    pub async fn start_in_with(
+        program: &str,
+        sites: &[Site],
+        count: usize,
+        profile: Profile,
+    ) -> anyhow::Result<Self> {
         let mut cluster = Self::empty_on(program, Underlay::with_sites(sites)?)?;
+        cluster.set_profile(profile);
         for at in 0..count {
             cluster.add()?;
             cluster[at].listen_by_default();
@@ -64,6 +75,16 @@ impl Cluster {
             let public = underlay.public_address(from);
             let family = if own.is_ipv6() { "ip6" } else { "ip" };
             let packets = format!("{family} saddr {{ {own}, {public} }}");
+            PacketRule::dropping(underlay.host(to), &packets)
+        };
+        Ok([cut(one, other)?, cut(other, one)?])
+    }
+
+    /// Makes two hosts of one site silently drop the packets between their private addresses.
+    pub fn cut_private_link(&self, one: usize, other: usize) -> anyhow::Result<[PacketRule; 2]> {
+        let underlay = self.underlay()?;
+        let cut = |from: usize, to: usize| {
+            let packets = format!("ip saddr {}", underlay.address(from));
             PacketRule::dropping(underlay.host(to), &packets)
         };
         Ok([cut(one, other)?, cut(other, one)?])

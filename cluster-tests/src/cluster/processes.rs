@@ -1,7 +1,7 @@
 //! A cluster of local processes.
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::{Index, IndexMut},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU8, Ordering},
@@ -96,6 +96,11 @@ impl Cluster {
         let mut cluster = Self::empty(program, Profile::Lan)?;
         cluster.underlay = Some(underlay);
         Ok(cluster)
+    }
+
+    /// Sets the profile of the nodes that are added from now on.
+    pub fn set_profile(&mut self, profile: Profile) {
+        self.profile = profile;
     }
 
     /// Starts a cluster with one node on each host, and waits until all are members and follow a leader.
@@ -235,12 +240,21 @@ impl Cluster {
 
     /// As [`Self::join_at`], without waiting for the result.
     pub async fn begin_join(&mut self, at: usize, seed: usize) -> anyhow::Result<()> {
-        let token = self.nodes[seed].client().token().await?.token;
-        let mut address = self.nodes[seed].address();
         let underlay = self.underlay.as_ref();
-        if let Some(public) = underlay.and_then(|underlay| underlay.remote_address(seed, at)) {
-            address.set_ip(public);
-        }
+        let public = underlay.and_then(|underlay| underlay.remote_address(seed, at));
+        let ip = public.unwrap_or(self.nodes[seed].address().ip());
+        self.begin_join_through(at, seed, ip).await
+    }
+
+    /// As [`Self::begin_join`], at this address of the seed.
+    pub async fn begin_join_through(
+        &mut self,
+        at: usize,
+        seed: usize,
+        ip: IpAddr,
+    ) -> anyhow::Result<()> {
+        let token = self.nodes[seed].client().token().await?.token;
+        let address = SocketAddr::new(ip, self.nodes[seed].address().port());
         let mut up = self.nodes[at].up();
         up.args(["--join", &address.to_string()])
             .env("WEFT_TOKEN", token);

@@ -8,7 +8,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicU8, Ordering},
 };
 
@@ -23,6 +23,9 @@ const AS_SWITCH: &str =
     "sysctl -eqw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
 const FORWARD_V6: &str = "sysctl -qw net.ipv6.conf.all.forwarding=1";
+const FIREWALL_V6: &str = "nft 'table ip6 router {
+    chain passing { type filter hook forward priority 0; iifname u0 ct state new,invalid drop; }
+}'";
 /// Makes the IPv6 addresses of new interfaces usable at once.
 const NO_DAD: &str = "sysctl -qw net.ipv6.conf.default.accept_dad=0";
 
@@ -217,6 +220,35 @@ impl SiteNetwork {
         Ok(())
     }
 
+    /// Gives a public host, or a home with one router, IPv6 beside IPv4. Returns the new address of its first host.
+    pub fn add_ipv6(&self) -> anyhow::Result<IpAddr> {
+        ensure!(self.routers.len() <= 1, "the site has several routers");
+        let uplink = Lan::v6(self.number, 0);
+        let mut script = format!(
+            "ip address add {}/64 dev u0 nodad; ip address add fe80::1:{}/64 dev u0 nodad",
+            provider_v6(self.number),
+            self.number
+        );
+        for other in (0..=u8::MAX / BLOCK).filter(|other| *other != self.number) {
+            let prefix = Lan::v6(other, 0).gateway;
+            script += &format!("\nip route add {prefix}/48 via {}", provider_v6(other));
+        }
+        self.provider.shell(&script)?;
+        uplink.add_gateway_v6(&self.provider)?;
+        let mut lan = uplink;
+        if let Some((router, _)) = self.routers.first() {
+            uplink.add_machine_v6(&router.path(), 1)?;
+            lan = self.delegated_prefix(0);
+            lan.add_gateway_v6(router)?;
+            router.shell(FIREWALL_V6)?;
+            self.route_prefix("add", lan)?;
+        }
+        for (place, host) in (1..).zip(&self.hosts) {
+            lan.add_machine_v6(host, place)?;
+        }
+        Ok(lan.address(1))
+    }
+
     /// Makes the NAT routers of a home forward the gossip and WireGuard ports to its first host.
     pub fn forward_ports(&self) -> anyhow::Result<()> {
         for (router, lan) in &self.routers {
@@ -386,18 +418,14 @@ impl SiteNetwork {
 
     fn add_firewall(&mut self) -> anyhow::Result<()> {
         let lan = self.delegated_prefix(0);
-        self.add_router(lan)?.shell(&format!(
-            "{FORWARD_V6}
-            nft 'table ip6 router {{
-                chain passing {{ type filter hook forward priority 0; iifname u0 ct state new,invalid drop; }}
-            }}'"
-        ))?;
+        self.add_router(lan)?
+            .shell(&format!("{FORWARD_V6}; {FIREWALL_V6}"))?;
         self.route_prefix("add", lan)
     }
 
     /// Adds or deletes the provider's route to a delegated prefix.
     fn route_prefix(&self, verb: &str, lan: Lan) -> anyhow::Result<()> {
-        let router = self.uplink().address(1);
+        let router = Lan::v6(self.number, 0).address(1);
         let route = format!("ip route {verb} {}/64 via {router}", lan.gateway);
         self.provider.shell(&route).map(drop)
     }
@@ -455,6 +483,26 @@ impl Lan {
         Ok(())
     }
 
+    /// Adds this IPv6 subnet to the bridge of a router that has IPv4.
+    fn add_gateway_v6(&self, router: &Namespace) -> anyhow::Result<()> {
+        let gateway = self.gateway;
+        router.shell(&format!(
+            "{FORWARD_V6}; ip address add {gateway}/64 dev lan nodad; ip address add fe80::2/64 dev lan nodad"
+        ))?;
+        Ok(())
+    }
+
+    /// Adds an address of this IPv6 subnet to a machine that has IPv4.
+    fn add_machine_v6(&self, machine: &Path, place: u8) -> anyhow::Result<()> {
+        let script = format!(
+            "ip address add {}/64 dev u0 nodad; ip address add fe80::3:{place}/64 dev u0 nodad
+            ip route add default via {}",
+            self.address(place),
+            self.gateway
+        );
+        inside(machine, &["sh", "-ec", &script]).map(drop)
+    }
+
     fn address(&self, place: u8) -> IpAddr {
         match self.gateway {
             IpAddr::V4(gateway) => Ipv4Addr::from_bits(gateway.to_bits() + u32::from(place)).into(),
@@ -481,6 +529,10 @@ impl Lan {
         ))?;
         Ok((machine, address))
     }
+}
+
+fn provider_v6(site: u8) -> Ipv6Addr {
+    Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(site) + 1)
 }
 
 fn public_address(last: u8) -> Ipv4Addr {

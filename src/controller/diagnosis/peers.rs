@@ -77,7 +77,7 @@ impl PeerChecks {
         if !cause.is_exact() {
             cause.check = Check::Tunnels;
             if tunnel.wireguard_port.is_none() && self.must_stay_closed(tunnel.port).await {
-                cause.text += "; one of the hosts is behind NAT: do not forward this port, but run `weft network encrypt` for their networks";
+                cause.text += "; this host does not have its advertised address, as behind NAT: do not forward this port, but run `weft network encrypt` for their networks";
             }
         }
         let port = tunnel.wireguard_port.unwrap_or(tunnel.port);

@@ -276,7 +276,7 @@ impl PathCause {
             ),
             Self::Firewall => (
                 format!("the advertised addresses do not connect this node and {names} in both directions, so they use a tunnel, and only encrypted networks work"),
-                format!("to avoid it, open TCP and UDP port {port} between them"),
+                format!("to avoid it, repair the link between these addresses, or open TCP and UDP port {port} on it"),
             ),
         }
     }

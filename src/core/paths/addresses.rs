@@ -32,7 +32,7 @@ pub fn is_public(address: IpAddr) -> bool {
     !is_local && !address.is_loopback() && !address.is_unspecified() && !address.is_multicast()
 }
 
-/// The order of preference. Both nodes of a pair must reach their relay in one family, so all prefer the advertised one.
+/// The order of preference. A relay connects two nodes only within one family, so all prefer the advertised one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum AddressRank {
     OtherFamily,

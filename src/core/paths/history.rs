@@ -17,6 +17,8 @@ pub struct PathHistory {
     pub separated: BTreeSet<NodeId>,
     /// The advertised addresses that are private ones of another site. Only a rare call goes there.
     pub foreign: BTreeMap<NodeId, SocketAddr>,
+    /// The further addresses of the direct members. A node that starts without its private network cannot get them by gossip.
+    pub listed: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
 /// The part of [`PathHistory`] for one pair.
@@ -31,6 +33,7 @@ impl PathHistory {
     /// Removes the results of other nodes than the members.
     pub fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         self.direct.retain(|node, _| is_member(node));
+        self.listed.retain(|node, _| is_member(node));
         self.separated.retain(&is_member);
         self.foreign.retain(|node, _| self.separated.contains(node));
     }

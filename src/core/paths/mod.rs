@@ -13,8 +13,8 @@
 //! Datagrams and streams use the tunnel after a round trip through it. WireGuard needs the keys first, so they travel in a signed
 //! [`NodeCard`]: in the calls, and in offers that other members forward.
 //!
-//! Across a NAT, the calls also go to further `addresses` of the member: those that it lists in the table
-//! [`PUBLIC_ADDRESSES`](crate::tables::PUBLIC_ADDRESSES), and those in its messages.
+//! Across a NAT, and when the advertised address does not answer, the calls also go to further `addresses` of the member: those that
+//! it lists in the table [`PUBLIC_ADDRESSES`](crate::tables::PUBLIC_ADDRESSES), and those in its messages.
 //!
 //! **Invariant:** only an answer replaces a path. Silence never does, because the kernel carries packets while a daemon is away.
 
@@ -187,6 +187,7 @@ impl Paths {
             let pair = (self.pairs.entry(node)).or_insert_with(|| PairState::new(node));
             pair.restore_history(earlier);
         }
+        self.listed.clone_from(&history.listed);
         self.version += 1;
     }
 
@@ -225,6 +226,10 @@ impl Paths {
         }
         let is_separated = |pair: &PairState| pair.history().is_separated;
         self.change_pairs(now, members, is_separated, |pair| pair.check(now));
+        // A member may be down already, and need a call to its listed addresses.
+        for node in Vec::from_iter(self.listed.keys().copied()) {
+            self.change_pair(now, members, node, |_| {});
+        }
         self.refresh(now, members);
     }
 
@@ -262,13 +267,21 @@ impl Paths {
         node: NodeId,
         mut addresses: Vec<SocketAddr>,
     ) {
-        if !is_member(members, node) || self.own.is_none_or(|own| own.node == node) {
+        let own = self.own.filter(|own| own.node != node);
+        let Some(own) = own.filter(|_| is_member(members, node)) else {
             return;
-        }
+        };
         addresses.retain(|address| is_public(address.ip()));
         addresses.truncate(LISTED_MAX);
-        self.listed.insert(node, addresses);
-        self.change_pair(now, members, node, |_| {});
+        let advertised = members.address(node).filter(|_| !addresses.is_empty());
+        let before = self.listed.insert(node, addresses);
+        self.version += u64::from(before.as_ref() != self.listed.get(&node));
+        self.change_pair(now, members, node, |pair| {
+            // Only a pair that is known to be direct can tell a later fault from a NAT.
+            if let Some(advertised) = advertised {
+                pair.check_once(now, [own.advertised, advertised]);
+            }
+        });
         self.refresh(now, members);
     }
 
@@ -568,7 +581,7 @@ impl Paths {
             is_behind_nat: self.is_behind_nat,
             public: discovery.and_then(NatDiscovery::public_address),
             is_udp_blocked: discovery.is_some_and(|discovery| discovery.is_silent(now)),
-            relayed_pairs: self.bindings.pairs().len(),
+            relayed_pairs: self.bindings.pair_count(),
         }
     }
 
@@ -578,6 +591,10 @@ impl Paths {
         for (node, pair) in &self.pairs {
             history.insert(*node, pair.history());
         }
+        history.listed.clone_from(&self.listed);
+        history
+            .listed
+            .retain(|node, _| history.direct.contains_key(node));
         history
     }
 
@@ -654,7 +671,7 @@ impl Paths {
             own,
             is_behind_nat: self.is_behind_nat,
             member,
-            listed: self.listed.get(&node).map_or(&[], Vec::as_slice),
+            listed: &self.listed,
             is_overloaded: members.slowdown() > 1,
             relays: &self.relays,
             new_port: &mut new_port,

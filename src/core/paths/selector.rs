@@ -3,10 +3,14 @@
 //! All messages use one local port, as the redirected packets of WireGuard do. So a probe takes exactly their path, and keeps the
 //! mappings of the NATs. Each node selects alone, and only a path that has answered. It prefers the punched one.
 //!
+//! A relay forwards only within one address family. If it accepts the binds of a node but passes no probe, the node also uses its
+//! address in the other family.
+//!
 //! To punch, both nodes first send with a low hop limit. These packets open their own NAT and expire before the other one. Linux would
 //! otherwise track them as a connection to the router, and choose another port for the node behind it.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     time::Duration,
@@ -25,6 +29,8 @@ const REPEAT_MAX: Duration = Duration::from_millis(600);
 /// Number of probes without an answer at which a path has failed, and at which a punched one is given up.
 const FAILED_AT: u32 = 3;
 const GIVEN_UP_AT: u32 = 10;
+/// Number of probes without an answer at which the other family of the relays is tried. The member has had time to bind by then.
+const BOTH_FAMILIES_AT: u32 = 8;
 /// Interval of the binds, which keep the pair in a relay.
 const BIND_EVERY: Duration = Duration::from_mins(2);
 
@@ -72,6 +78,13 @@ impl PathCandidate {
         self.answered_at.is_some() && self.probes.count() == 0
     }
 
+    /// Returns whether its relay has answered, but the member never has.
+    fn is_bound_in_vain(&self) -> bool {
+        self.observed.is_some()
+            && self.answered_at.is_none()
+            && self.probes.count() >= BOTH_FAMILIES_AT
+    }
+
     /// Probes now, unless that is under way.
     fn probe(&mut self, now: Instant) {
         if self.probes.count() == 0 || self.probes.count() >= FAILED_AT {
@@ -117,6 +130,7 @@ pub(super) struct PathSelector {
     punch: HolePunch,
     /// The address of the member as a relay sees it, unless it sees this node there too.
     other_site: Option<IpAddr>,
+    uses_both_families: bool,
     actions: Vec<PairAction>,
 }
 
@@ -130,6 +144,7 @@ impl PathSelector {
             selected: None,
             punch: HolePunch::new(now),
             other_site: None,
+            uses_both_families: false,
             actions: Vec::new(),
         }
     }
@@ -170,8 +185,13 @@ impl PathSelector {
         working?.answered_at
     }
 
-    pub(super) fn relays(&self) -> impl Iterator<Item = NodeId> {
-        self.candidates.iter().filter_map(|path| path.relay)
+    pub(super) fn relays(&self) -> BTreeSet<NodeId> {
+        BTreeSet::from_iter(self.candidates.iter().filter_map(|path| path.relay))
+    }
+
+    /// Returns whether [`Self::set_relays`] needs the addresses of both families.
+    pub(super) fn uses_both_families(&self) -> bool {
+        self.uses_both_families
     }
 
     /// Replaces the relays. The selected one stays, because its kernel forwards while its daemon is away.
@@ -200,10 +220,13 @@ impl PathSelector {
         &mut self,
         now: Instant,
         relay: NodeId,
+        source: SocketAddr,
         observed: SocketAddr,
     ) -> bool {
-        let mut paths = self.candidates.iter_mut();
-        let Some(path) = paths.find(|path| path.relay == Some(relay)) else {
+        let is_bound = |path: &&mut PathCandidate| {
+            path.relay == Some(relay) && path.address.is_ipv4() == source.is_ipv4()
+        };
+        let Some(path) = self.candidates.iter_mut().find(is_bound) else {
             return false;
         };
         let before = path.observed.replace(observed);
@@ -283,6 +306,8 @@ impl PathSelector {
         self.open(now);
         self.send_probes(now);
         self.select(now);
+        self.uses_both_families |= self.answered_at().is_none()
+            && self.candidates.iter().any(PathCandidate::is_bound_in_vain);
         if let Some((relay, observed)) = self.punching_relay().filter(|_| self.punch.next <= now) {
             self.punch.record_request(now);
             self.send(relay, PathMessage::Punch(observed));
@@ -329,11 +354,20 @@ impl PathSelector {
     }
 
     fn select(&mut self, now: Instant) {
-        let paths = || self.candidates.iter();
-        let best = paths()
-            .find(|path| path.relay.is_none() && path.is_confirmed())
-            .or(self.selected().filter(|selected| selected.is_working()))
-            .or_else(|| paths().find(|path| path.is_confirmed()));
+        let is_selected = |path: &PathCandidate| Some(path.address) == self.selected;
+        let usable = (self.candidates.iter())
+            .filter(|path| path.is_confirmed() || is_selected(path) && path.is_working());
+        // The kernel redirects only the packets of the selected family, so both nodes must prefer the same one.
+        let best = usable.min_by_key(|path| {
+            let is_relayed = path.relay.is_some();
+            let is_stale_punch = !is_relayed && !path.is_confirmed();
+            (
+                is_relayed,
+                path.address.is_ipv6(),
+                is_stale_punch,
+                !is_selected(path),
+            )
+        });
         if let Some(address) = best.map(|path| path.address) {
             self.selected = Some(address);
             // The route to the anchor selects the source address, which must also suit the path.

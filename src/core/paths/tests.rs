@@ -1,9 +1,13 @@
 //! Tests of single rules. The simulator tests whole clusters.
 
-use std::fmt::Write;
+use std::{
+    fmt::Write,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use super::{
     message::{CallMessage, Greeting, Offer, SignedCard},
+    selector::PathSelector,
     *,
 };
 use crate::{
@@ -15,6 +19,7 @@ const OWN: NodeId = NodeId(1);
 const ONE: NodeId = NodeId(2);
 const OTHER: NodeId = NodeId(3);
 const STRANGER: NodeId = NodeId(9);
+const LISTED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 7)), 9338);
 
 #[test]
 fn offer_with_forged_card_is_dropped() {
@@ -79,6 +84,64 @@ fn relay_binds_only_members() {
 
     assert_eq!(with_stranger, []);
     assert_eq!(paths.plan().relayed, [relayed_pair()]);
+}
+
+#[test]
+fn bind_in_the_other_family_keeps_the_pair() {
+    let mut bindings = RelayBindings::default();
+    bindings.restore(at(0), &[relayed_pair()]);
+
+    bindings.bind(at(1), ONE, OTHER, "[2001:db8::2]:61000".parse().unwrap());
+    let with_one = bindings.pairs();
+    bindings.bind(at(1), OTHER, ONE, "[2001:db8::3]:61000".parse().unwrap());
+
+    assert_eq!(with_one, [relayed_pair()]);
+    assert_eq!((bindings.pairs().len(), bindings.pair_count()), (2, 1));
+}
+
+#[test]
+fn relayed_pair_moves_to_ipv4_when_both_families_work() {
+    let v6: SocketAddr = "[2001:db8::3]:9338".parse().unwrap();
+    let mut selector = PathSelector::new(at(0), ONE, 61_000);
+    selector.set_relays(at(0), &[(OTHER, v6), (OTHER, address(OTHER))]);
+    selector.update(at(0));
+
+    let selected = [v6, address(OTHER), v6].map(|source| {
+        selector.handle_answer(at(0), source);
+        selector.update(at(0));
+        selector.redirect().unwrap().path
+    });
+
+    assert_eq!(selected, [v6, address(OTHER), address(OTHER)]);
+}
+
+#[test]
+fn listed_address_is_called_when_a_member_is_down_just_after_a_check() {
+    let mut paths = with_checked_member();
+    let members = with_member_down();
+
+    paths.handle_member_down(at(1), &members, ONE);
+
+    assert_eq!(
+        fail_calls(&mut paths, &members)[..2],
+        [address(ONE), LISTED]
+    );
+    assert!(paths.history().separated.is_empty());
+}
+
+#[test]
+fn restarted_node_calls_the_stored_address_of_a_member_that_is_down() {
+    let earlier = with_checked_member();
+    let members = with_member_down();
+    let mut paths = Paths::new(Arc::new(Unsigned), 1);
+
+    paths.restore_history(&earlier.history());
+    paths.enable(at(1), &members, settings(true), PathPlan::default());
+
+    assert_eq!(
+        fail_calls(&mut paths, &members)[..2],
+        [address(ONE), LISTED]
+    );
 }
 
 #[test]
@@ -173,14 +236,57 @@ fn enabled(relays: bool) -> (Paths, Membership) {
     let mut members = Membership::new(MembershipConfig::lan(), member(OWN).identity, 1, at(0));
     members.apply(at(0), vec![member(ONE), member(OTHER)]);
     let mut paths = Paths::new(Arc::new(Unsigned), 1);
-    let settings = PathSettings {
+    paths.enable(at(0), &members, settings(relays), PathPlan::default());
+    (paths, members)
+}
+
+fn settings(relays: bool) -> PathSettings {
+    PathSettings {
         wireguard: card(OWN).wireguard,
         port: 9338,
         is_address_own: true,
         relays,
+    }
+}
+
+/// Returns a node that has just found [`ONE`] direct, because that member lists an address.
+fn with_checked_member() -> Paths {
+    let (mut paths, members) = enabled(true);
+    paths.set_listed(at(0), &members, ONE, vec![LISTED]);
+    assert_eq!(paths.poll_call().unwrap().address, address(ONE));
+    let mut message = CallMessage::read(ONE, &call(card(ONE))).unwrap();
+    message.greeting.is_behind_nat = false;
+    message.greeting.needs_tunnel = false;
+    message.greeting.called_at = None;
+    let message = codec::encode(&message);
+    paths.answer_call(at(0), &members, ONE, address(ONE), &message);
+    let result = PathCallResult::Answered(message);
+    paths.handle_call_result(at(0), &members, ONE, address(ONE), result);
+    assert!(paths.pairs[&ONE].is_checked());
+    paths
+}
+
+/// Lets the pending calls and those that follow at once fail. Returns their addresses, each at its first call.
+fn fail_calls(paths: &mut Paths, members: &Membership) -> Vec<SocketAddr> {
+    let mut called = Vec::new();
+    while let Some(PathCall { to, address, .. }) = paths.poll_call() {
+        if !called.contains(&address) {
+            called.push(address);
+        }
+        paths.handle_call_result(at(2), members, to, address, PathCallResult::Failed);
+    }
+    called
+}
+
+fn with_member_down() -> Membership {
+    let mut members = Membership::new(MembershipConfig::lan(), member(OWN).identity, 1, at(0));
+    let down = MemberUpdate {
+        state: MemberStatus::Down,
+        ..member(ONE)
     };
-    paths.enable(at(0), &members, settings, PathPlan::default());
-    (paths, members)
+    members.apply(at(0), vec![down]);
+    assert_eq!(members.member(ONE).unwrap().state, MemberStatus::Down);
+    members
 }
 
 fn bind_both(paths: &mut Paths, members: &Membership, [one, other]: [NodeId; 2]) {

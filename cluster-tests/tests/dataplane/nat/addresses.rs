@@ -3,10 +3,17 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, PacketRule, Site};
+use cluster_tests::cluster::{Cluster, Observation, PacketRule, Site, Underlay, until};
+use serde_json::Value;
+use weft::core::model::Family;
 
-use super::{HOME, until_all_answer, until_healthy};
-use crate::{WEFT, join, servers::create_network};
+use super::{HOME, OFFICE, connect_homes, until_all_answer, until_healthy, until_printed};
+use crate::{
+    WEFT,
+    encryption::{tcp_connection, transfer},
+    join,
+    servers::create_network,
+};
 
 const SERVER: usize = 0;
 
@@ -20,6 +27,29 @@ async fn home_keeps_the_second_server_of_a_private_network() -> anyhow::Result<(
 #[ignore = "needs root, ip and nft"]
 async fn home_keeps_the_second_cloud_host() -> anyhow::Result<()> {
     lose_first_host_of(Site::CloudPair).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn second_host_at_home_reaches_a_cloud_host_that_the_first_has_added() -> anyhow::Result<()> {
+    let [cloud, first, second] = [0, 1, 2];
+    let mut home = Site::with_random_ports(1);
+    if let Site::Home { hosts, .. } = &mut home {
+        *hosts = 2;
+    }
+    let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&[Site::Cloud, home])?)?;
+    for at in [cloud, first, second] {
+        cluster.add()?;
+        cluster[at].listen_by_default();
+    }
+    cluster.init_at(first).await?;
+    cluster.join_at(second, first).await?;
+
+    cluster.invite(cloud, first).await?;
+
+    cluster.until_path(second, cloud, "tunnel").await?;
+    until_all_answer(&cluster, second).await?;
+    cluster.end().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,6 +112,118 @@ async fn rebooted_server_rarely_calls_the_private_address_of_an_absent_home() ->
     let socket = cluster.host(SERVER)?.udp(cluster[SERVER].address().ip())?;
     socket.send_to(b"control", private).await?;
     udp.until_packets(1).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn servers_use_public_addresses_only_while_their_private_link_is_down() -> anyhow::Result<()>
+{
+    let [first, second, home] = [0, 1, 2];
+    let mut cluster =
+        Cluster::start_in(WEFT, &[Site::ServerPair, Site::keeping_ports(1)], 3).await?;
+    create_network(&cluster, "").await?;
+    let client = join(&cluster, first, "app", "client").await?;
+    let server = join(&cluster, second, "app", "server").await?;
+    cluster.until_path(home, second, "tunnel").await?;
+    client.until_reaches(&server).await?;
+
+    cluster.host(first)?.shell("ip link set u1 down")?;
+
+    cluster.until_path(first, second, "tunnel").await?;
+    client.until_reaches(&server).await?;
+    for at in [first, second] {
+        until_all_answer(&cluster, at).await?;
+        until_printed(
+            &cluster,
+            at,
+            "status",
+            "advertised addresses do not connect",
+        )
+        .await?;
+        let diagnosis: Value =
+            serde_json::from_str(&cluster[at].run_line("--json doctor").await?.stdout)?;
+        ensure!(diagnosis["nat"].is_null(), "{diagnosis}");
+    }
+
+    // Both servers start without the link and without the home, so they need the addresses that they have stored.
+    cluster.host(first)?.shell("ip link set u1 up")?;
+    cluster.until_path(first, second, "direct").await?;
+    for at in [home, first, second] {
+        cluster[at].kill().await?;
+    }
+    let cut = cluster.cut_private_link(first, second)?;
+    for at in [first, second] {
+        cluster[at].start()?;
+    }
+    cluster.until_path(first, second, "tunnel").await?;
+    cluster[home].start()?;
+    cluster.until_members(3).await?;
+
+    cut.into_iter().try_for_each(PacketRule::remove)?;
+
+    cluster.until_path(first, second, "direct").await?;
+    client.until_reaches(&server).await?;
+    until_healthy(&cluster).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn relay_that_advertises_ipv6_connects_a_home_with_only_ipv4() -> anyhow::Result<()> {
+    connect_through_other_family(Family::V6).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn relay_that_advertises_ipv4_connects_a_home_with_only_ipv6() -> anyhow::Result<()> {
+    connect_through_other_family(Family::V4).await
+}
+
+/// The relay and the home have both families. The office lacks the one that the relay advertises.
+async fn connect_through_other_family(advertised: Family) -> anyhow::Result<()> {
+    let sites = [
+        Site::Public,
+        Site::with_random_ports(1),
+        Site::with_random_ports(2),
+    ];
+    let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&sites)?)?;
+    for _ in &sites {
+        let at = cluster.add()?;
+        cluster[at].listen_by_default();
+    }
+    let v4 = cluster.site(SERVER)?.public_address();
+    let v6 = cluster.site(SERVER)?.add_ipv6()?;
+    cluster.site(HOME)?.add_ipv6()?;
+    let [first, second] = match advertised {
+        Family::V4 => {
+            cluster.site(OFFICE)?.add_ipv6()?;
+            cluster.host(OFFICE)?.shell("ip -4 address flush dev u0")?;
+            [v4, v6]
+        }
+        Family::V6 => [v6, v4],
+    };
+    cluster[SERVER].set("WEFT_ADVERTISE", &first.to_string());
+    cluster.init_at(SERVER).await?;
+
+    for (at, seed) in [(HOME, first), (OFFICE, second)] {
+        cluster.begin_join_through(at, SERVER, seed).await?;
+        cluster[at].until_ready().await?;
+    }
+
+    // Two firewalls for IPv6 can be punched.
+    until("the homes have a path", async || {
+        let path = cluster[HOME].path_to(&cluster[OFFICE]).await?;
+        Ok(Observation::when(
+            path == "relayed by n1" || path == "punched",
+            || path,
+        ))
+    })
+    .await?;
+    let (home, office) = connect_homes(&cluster).await?;
+    transfer(&mut tcp_connection(&home, &office).await?).await?;
+    until_all_answer(&cluster, OFFICE).await?;
+    until_healthy(&cluster).await?;
     cluster.end().await
 }
 

@@ -43,6 +43,7 @@ enum Fault {
     FlushedMappings(usize),
     LostRelay,
     CutBetweenPublicHosts,
+    LostPrivateLink,
 }
 
 /// A cluster with a container on each host.
@@ -118,13 +119,16 @@ async fn run_seed(seed: u64, home_hosts_max: u8) -> anyhow::Result<Lab> {
     let layout = Layout::generate(seed, home_hosts_max);
     println!("seed {seed}: {layout:?}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut faults = [
+    let mut faults = vec![
         Fault::Reboot(rng.random_range(layout.hosts())),
         Fault::NewAddress(rng.random_range(layout.at_home())),
         Fault::FlushedMappings(rng.random_range(layout.at_home())),
         Fault::LostRelay,
         Fault::CutBetweenPublicHosts,
     ];
+    if matches!(layout.sites[0], Site::ServerPair | Site::CloudPair) {
+        faults.push(Fault::LostPrivateLink);
+    }
     faults.shuffle(&mut rng);
     let mut lab = Lab::start(layout).await?;
 
@@ -281,6 +285,7 @@ impl Lab {
                 Fault::FlushedMappings(at) => self.cluster.site(at)?.flush_mappings()?,
                 Fault::LostRelay => self.lose_relay().await?,
                 Fault::CutBetweenPublicHosts => self.cut_public_hosts().await?,
+                Fault::LostPrivateLink => self.lose_private_link().await?,
             }
             self.until_complete().await
         };
@@ -320,6 +325,18 @@ impl Lab {
             self.until_connected(&others).await.context("in the cut")?;
         }
         cut.into_iter().try_for_each(PacketRule::remove)
+    }
+
+    /// Leaves the public hosts only their public addresses for a while. All pairs must connect, on any path.
+    async fn lose_private_link(&self) -> anyhow::Result<()> {
+        let [one, other] = [PUBLIC.start, PUBLIC.start + 1];
+        let cut = self.cluster.cut_private_link(one, other)?;
+
+        cut[0].until_packets(1).await?;
+        self.until_connected(&self.cluster.running()).await?;
+
+        cut.into_iter().try_for_each(PacketRule::remove)?;
+        self.cluster.until_path(one, other, "direct").await
     }
 
     async fn power_off(&mut self, at: usize) -> anyhow::Result<()> {

@@ -21,7 +21,7 @@ pub(super) struct NatEvidence {
     /// Where another member has called it.
     pub(super) called_at: Option<SocketAddr>,
     /// The current advertised addresses have connected the pair, so only a fault makes it need a tunnel.
-    was_direct: bool,
+    pub(super) was_direct: bool,
 }
 
 impl PairState {
@@ -41,6 +41,13 @@ impl PairState {
     /// Returns whether the need for a tunnel would last.
     pub(super) fn has_lasting_obstacle(&self) -> bool {
         self.may_have_nat() && !self.nat.was_direct
+    }
+
+    /// Returns whether a NAT translates the calls of this node. A call to the public address of a direct member has another source
+    /// without one.
+    pub(super) fn is_own_nat_between(&self) -> bool {
+        let is_fallback = self.nat.was_direct && self.known_address().is_some();
+        self.nat.is_own_translated && !is_fallback
     }
 
     pub(in crate::paths) fn history(&self) -> PairHistory {
@@ -68,13 +75,15 @@ impl PairState {
         self.history.foreign = is_foreign.then_some(advertised);
     }
 
-    /// Returns the further addresses to call. A fault between hosts without NAT does not send their traffic to other interfaces.
+    /// Returns the further addresses to call. Nodes of a cluster without NAT list none, so a fault does not send their traffic to
+    /// other interfaces.
     pub(super) fn candidates(&self, context: &PairContext<'_>) -> Vec<SocketAddr> {
-        if !self.may_have_nat() || (self.check.is_none() && !self.has_tunnel()) {
+        let is_needed = self.may_have_nat() || self.calls.has_failed();
+        if !is_needed || (self.check.is_none() && !self.has_tunnel()) {
             return Vec::new();
         }
         let observed = [self.nat.call_source, self.nat.called_at];
-        let listed = context.listed.iter().copied();
+        let listed = context.listed_by(self.node).iter().copied();
         listed.chain(observed.into_iter().flatten()).collect()
     }
 }

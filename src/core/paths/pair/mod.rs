@@ -54,11 +54,23 @@ pub(super) struct PairContext<'a> {
     pub(super) own: NodeCard,
     pub(super) is_behind_nat: bool,
     pub(super) member: Option<&'a SwimMember>,
-    /// The public addresses that the member lists.
-    pub(super) listed: &'a [SocketAddr],
+    /// The public addresses that the members list.
+    pub(super) listed: &'a BTreeMap<NodeId, Vec<SocketAddr>>,
     pub(super) is_overloaded: bool,
     pub(super) relays: &'a BTreeMap<NodeId, SocketAddr>,
     pub(super) new_port: &'a mut dyn FnMut() -> u16,
+}
+
+impl PairContext<'_> {
+    fn listed_by(&self, node: NodeId) -> &[SocketAddr] {
+        self.listed.get(&node).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns an address of a relay in the other family than this one.
+    fn in_other_family(&self, relay: NodeId, address: SocketAddr) -> Option<SocketAddr> {
+        let mut listed = self.listed_by(relay).iter().copied();
+        listed.find(|other| other.is_ipv4() != address.is_ipv4())
+    }
 }
 
 #[derive(Debug)]
@@ -92,6 +104,8 @@ pub(super) struct PairState {
     /// Whether a check has found the pair direct, or the member unable to use tunnels, since the member's start.
     is_checked: bool,
     is_unsupported: bool,
+    /// Whether the member is down, and is called at its listed addresses.
+    is_sought: bool,
     /// The source of the member's last datagram outside the tunnel. Only replies pass its NAT.
     source: Option<SocketAddr>,
     /// The time of its last message, and of the last one that asked for a tunnel.
@@ -126,6 +140,7 @@ impl PairState {
             check: None,
             is_checked: false,
             is_unsupported: false,
+            is_sought: false,
             source: None,
             received_at: None,
             requested_at: None,
@@ -192,6 +207,13 @@ impl PairState {
     /// Begins a check, and sends an offer at once.
     pub(super) fn check(&mut self, now: Instant) {
         self.begin_check(now, now).offers.hurry(now);
+    }
+
+    /// Begins a check, unless there was one for these advertised addresses of this node and the member.
+    pub(super) fn check_once(&mut self, now: Instant, advertised: [SocketAddr; 2]) {
+        if !self.was_called() && self.history.direct != Some(advertised) {
+            self.check(now);
+        }
     }
 
     /// Begins a check without the results of earlier calls.
@@ -271,8 +293,9 @@ impl PairState {
         relays: &BTreeMap<NodeId, SocketAddr>,
     ) {
         let lacks_relay = self.selector.as_ref().is_some_and(|selector| {
-            let usable = selector.relays().filter(|relay| relays.contains_key(relay));
-            usable.count() < RELAYS
+            let mut usable = selector.relays();
+            usable.retain(|relay| relays.contains_key(relay));
+            usable.len() < RELAYS
         });
         if lacks_relay || (self.check.is_some() && self.needs_tunnel(now)) {
             self.check(now);
@@ -423,7 +446,9 @@ impl PairState {
             return false;
         };
         match *message {
-            PathMessage::Bound(observed) => return selector.handle_bound(now, from, observed),
+            PathMessage::Bound(observed) => {
+                return selector.handle_bound(now, from, source, observed);
+            }
             _ if from != self.node => {}
             PathMessage::Probe {
                 is_relayed,
@@ -468,6 +493,7 @@ impl PairState {
         let is_wanted = self.is_used
             || state.is_some_and(MemberStatus::is_alive)
             || self.known_address().is_some()
+            || self.is_sought
             || self.received_at.is_some_and(|at| now < at + RECENT);
         if !is_wanted && self.check.is_some() {
             self.set_direct();
@@ -483,16 +509,30 @@ impl PairState {
         if let Some(advertised) = advertised {
             self.update_history(context.own.advertised, advertised);
         }
+        self.seek(context);
         self.call(context, advertised);
         self.offer(now);
         std::mem::take(&mut self.actions)
+    }
+
+    /// Begins one check when a direct member with further addresses is down. It may only have lost its private network.
+    fn seek(&mut self, context: &PairContext<'_>) {
+        let is_down = context
+            .member
+            .is_some_and(|member| member.state == MemberStatus::Down);
+        let is_sought = is_down && self.nat.was_direct && !context.listed_by(self.node).is_empty();
+        if is_sought && !self.is_sought {
+            // A call that has succeeded just before the fault would end the check.
+            self.check_again(context.now);
+        }
+        self.is_sought = is_sought;
     }
 
     fn update_selector(&mut self, context: &mut PairContext<'_>) {
         let now = context.now;
         let offered = self.offered.iter().filter(|relay| **relay != self.node);
         let relays = offered.filter_map(|relay| Some((*relay, *context.relays.get(relay)?)));
-        let relays: Vec<_> = relays.take(RELAYS).collect();
+        let mut relays: Vec<_> = relays.take(RELAYS).collect();
         let is_needed = self.check.is_some()
             && self.is_requested(now)
             && (self.route.is_none() && self.callers_route(now).is_none() || self.is_overdue(now));
@@ -500,6 +540,12 @@ impl PairState {
             self.selector = Some(PathSelector::new(now, self.node, (context.new_port)()));
         }
         if let Some(selector) = &mut self.selector {
+            if selector.uses_both_families() {
+                for (relay, address) in relays.clone() {
+                    let other = context.in_other_family(relay, address);
+                    relays.extend(other.map(|other| (relay, other)));
+                }
+            }
             selector.set_relays(now, &relays);
             self.actions.extend(selector.update(now));
         }

@@ -67,7 +67,7 @@ impl PairState {
             port: self.selector.as_ref().map(PathSelector::port),
             is_distant: self.is_used || (self.check.is_some() && self.may_have_nat()),
             relay_address: called.filter(|_| relays),
-            outside: called.filter(|_| self.has_tunnel() && self.nat.is_own_translated),
+            outside: called.filter(|_| self.has_tunnel() && self.is_own_nat_between()),
             shares_nat: self.is_checked && self.nat.is_member_behind_nat,
             is_uncalled: self.has_lasting_obstacle()
                 && (self.uses_port() || !self.has_tunnel() && self.requested_at.is_some()),
