@@ -344,8 +344,11 @@ impl Daemon {
         if is_new && daemon.overlay.encryption().is_some() {
             // Before any client can create a network.
             progress.begin("asking a member to connect to it");
-            let asked =
-                first_contact::detect_firewall(&daemon.handle, &daemon.controller, &config.join);
+            let asked = first_contact::until_path_is_known(
+                &daemon.handle,
+                &daemon.controller,
+                &config.join,
+            );
             asked.await.map_err(anyhow::Error::from)?;
         }
         daemon.open(listeners, tls, clients, config);

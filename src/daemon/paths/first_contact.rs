@@ -10,7 +10,7 @@ use weft_api::http::types::{Code, Failure};
 use weft_controller::Controller;
 use weft_core::{
     model::Name,
-    paths::{PATHS_CAPABILITY, PathKind},
+    paths::{PATHS_CAPABILITY, PathKind, PathsView},
     tables::CAPABILITIES,
 };
 use weft_transport::{Handle, RetryLog, Stopped, host_address::is_own};
@@ -37,8 +37,7 @@ pub(crate) async fn until_connected(
     while started.elapsed() < CONNECTED_WITHIN {
         let paths = handle.paths().await?;
         let kinds = || paths.peers.values().map(|peer| peer.kind);
-        let has_tunnel = kinds().any(|kind| !matches!(kind, PathKind::Direct | PathKind::Missing));
-        let is_reached = has_tunnel || handle.datagrams_received() > 0;
+        let is_reached = has_tunnel(&paths) || handle.datagrams_received() > 0;
         let mut is_pending = paths.peers.values().any(|peer| peer.is_pending);
         for (node, peer) in paths.peers.iter().filter(|_| paths.is_behind_nat) {
             if !peer.is_unsupported {
@@ -67,8 +66,31 @@ pub(crate) async fn until_connected(
     Ok(None)
 }
 
+/// Waits until a member knows whether this node needs a tunnel.
+pub(crate) async fn until_path_is_known(
+    handle: &Handle,
+    controller: &Controller,
+    seeds: &[Seed],
+) -> Result<(), Stopped> {
+    detect_firewall(handle, controller, seeds).await?;
+    let started = Instant::now();
+    while started.elapsed() < CONNECTED_WITHIN {
+        let paths = handle.paths().await?;
+        if has_tunnel(&paths) || paths.peers.values().all(|peer| !peer.is_pending) {
+            break;
+        }
+        sleep(CHECK_EVERY).await;
+    }
+    Ok(())
+}
+
+fn has_tunnel(paths: &PathsView) -> bool {
+    let mut kinds = paths.peers.values().map(|peer| peer.kind);
+    kinds.any(|kind| !matches!(kind, PathKind::Direct | PathKind::Missing))
+}
+
 /// Waits until one of the seeds has tried to connect to this node. A seed that advertises another address needs a tunnel anyway.
-pub(crate) async fn detect_firewall(
+async fn detect_firewall(
     handle: &Handle,
     controller: &Controller,
     seeds: &[Seed],

@@ -1,4 +1,4 @@
-//! A home behind an IPv6 firewall. It needs a tunnel, although its address is not translated.
+//! The first network after a join. A home behind an IPv6 firewall needs a tunnel, although its address is not translated.
 
 use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Observation, Site, Underlay};
@@ -45,6 +45,21 @@ async fn network_is_encrypted_right_after_a_reboot_of_the_home() -> anyhow::Resu
     cluster[HOME].until_ready().await?;
 
     check_new_network(&cluster, HOME).await?;
+    cluster.end().await
+}
+
+/// The server receives no datagram of the home before their tunnel works.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn network_is_encrypted_right_after_the_join_at_a_cloud_host() -> anyhow::Result<()> {
+    let sites = [Site::Cloud, Site::keeping_ports(1)];
+    let mut cluster = Cluster::start_in(WEFT, &sites, 1).await?;
+    cluster.add()?;
+    cluster[HOME].listen_by_default();
+
+    cluster.join_at(HOME, SERVER).await?;
+
+    check_new_network(&cluster, SERVER).await?;
     cluster.end().await
 }
 
