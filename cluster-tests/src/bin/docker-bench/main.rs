@@ -154,6 +154,8 @@ async fn main() -> anyhow::Result<()> {
             policy::measure(&program(&args).await?, &args, &mut report).await?;
         } else if row == Row::Nat {
             nat::measure(&program(&args).await?, &args, &mut report).await?;
+        } else if row == Row::IdleHomes {
+            nat::measure_idle(&program(&args).await?, &mut report).await?;
         } else if row == Row::Creation {
             creation::measure(&program(&args).await?, &args, &mut report).await?;
         } else {
@@ -193,6 +195,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             | Row::Queries
             | Row::Policy
             | Row::Nat
+            | Row::IdleHomes
             | Row::Creation
             | Row::Entries => {}
         }

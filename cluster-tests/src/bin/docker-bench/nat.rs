@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, DEADLINE, Load, Observation, Sandbox, Site, udp_in, until, until_within,
+    Cluster, DEADLINE, Load, Observation, Profile, Sandbox, Site, udp_in, until, until_within,
 };
 use tokio::time::{Instant, interval, sleep, timeout};
 
@@ -56,7 +56,6 @@ struct Samples {
     direct_rate: Vec<f64>,
     idle_path: Vec<f64>,
     idle_all: Vec<f64>,
-    idle_home: Vec<f64>,
 }
 
 pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> anyhow::Result<()> {
@@ -64,8 +63,22 @@ pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> 
     for round in 0..args.cuts {
         samples.add_round(program, args.flows, round == 0).await?;
     }
-    samples.idle_home = measure_idle_homes(program).await?;
     samples.report(report);
+    Ok(())
+}
+
+/// Measures the traffic of idle homes. The maximum is that of a voter.
+pub(crate) async fn measure_idle(program: &str, report: &mut Report) -> anyhow::Result<()> {
+    for (name, profile) in [("lan", Profile::Lan), ("wan", Profile::Wan)] {
+        report.add(Line {
+            what: format!("idle home among 20 hosts, both directions, profile {name}"),
+            unit: "B/s",
+            weft: Distribution::of(measure_idle_homes(program, profile).await?),
+            swarm: None,
+            beside: None,
+            goal: Goal::at_most(Statistic::Every, 2_500.0),
+        });
+    }
     Ok(())
 }
 
@@ -246,13 +259,11 @@ impl Samples {
         let what = "idle relayed pair, both directions: maintenance of the path";
         add(what, "B/s", self.idle_path, at_most(60.0));
         add("the same with its gossip", "B/s", self.idle_all, None);
-        let what = "idle home among 20 hosts, both directions";
-        add(what, "B/s", self.idle_home, at_most(2_500.0));
     }
 }
 
 /// Returns the bytes per second of each host behind NAT in an idle cluster with one public host. Two of them are voters.
-async fn measure_idle_homes(program: &str) -> anyhow::Result<Vec<f64>> {
+async fn measure_idle_homes(program: &str, profile: Profile) -> anyhow::Result<Vec<f64>> {
     let mut sites = vec![Site::Public];
     sites.extend((1..=11).map(Site::keeping_ports));
     // The underlay has at most 16 sites, so four homes have two hosts.
@@ -262,7 +273,7 @@ async fn measure_idle_homes(program: &str) -> anyhow::Result<Vec<f64>> {
         }
         sites.push(site);
     }
-    let cluster = Cluster::start_in(program, &sites, IDLE_HOSTS).await?;
+    let cluster = Cluster::start_in_with(program, &sites, IDLE_HOSTS, profile).await?;
     cluster.create_network(0, "app").await?;
     let mut containers = Vec::new();
     for at in 0..IDLE_HOSTS {

@@ -46,6 +46,8 @@ pub(crate) enum Row {
     Policy,
     /// Hosts behind NAT: the join, relays and direct paths
     Nat,
+    /// The traffic of idle hosts behind NAT
+    IdleHomes,
     /// Many hosts create a network with the same name at the same time
     Creation,
     /// Adding entries to the kernel
@@ -53,7 +55,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 20] = [
+    pub(crate) const ALL: [Self; 21] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -72,6 +74,7 @@ impl Row {
         Self::Queries,
         Self::Policy,
         Self::Nat,
+        Self::IdleHomes,
         Self::Creation,
         Self::Entries,
     ];
@@ -84,6 +87,7 @@ impl Row {
             Self::Queries,
             Self::Policy,
             Self::Nat,
+            Self::IdleHomes,
             Self::Creation,
             Self::Entries,
         ]
