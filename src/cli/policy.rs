@@ -211,8 +211,15 @@ fn show_denials(network: &NetworkDenials) -> String {
 }
 
 fn clients(denial: &Denial) -> String {
-    let names = [&denial.client].into_iter().chain(&denial.other_clients);
-    Vec::from_iter(names.map(Name::as_str)).join(", ")
+    if denial.other_clients.is_empty() {
+        return denial.client.to_string();
+    }
+    let others = Vec::from_iter(denial.other_clients.iter().map(Name::as_str)).join(", ");
+    // The list has a limit, but the permission for their alias has none.
+    format!(
+        "all with the aliases of {}, such as {others}",
+        denial.client
+    )
 }
 
 fn port(denial: &Denial) -> String {
@@ -240,4 +247,28 @@ fn missing(report: &DenialReport) -> Vec<String> {
         format!("the flows of node {} are missing: {reason}", member.name)
     });
     lines.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_of_several_containers_says_that_it_covers_their_aliases() {
+        let shown = [vec![], vec!["my_blog"]].map(|others| {
+            let denial = json!({
+                "client": "my_shop", "other_clients": others, "sources": [], "server": "db",
+                "protocol": 6, "packets": 1, "last_ms": 0,
+            });
+            clients(&serde_json::from_value(denial).unwrap())
+        });
+
+        assert_eq!(
+            shown,
+            [
+                "my_shop",
+                "all with the aliases of my_shop, such as my_blog"
+            ]
+        );
+    }
 }
