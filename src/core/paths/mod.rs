@@ -187,7 +187,10 @@ impl Paths {
             let pair = (self.pairs.entry(node)).or_insert_with(|| PairState::new(node));
             pair.restore_history(earlier);
         }
-        self.listed.clone_from(&history.listed);
+        // Without a member behind NAT, no node renews its list.
+        if !history.separated.is_empty() {
+            self.listed.clone_from(&history.listed);
+        }
         self.version += 1;
     }
 

@@ -4,7 +4,8 @@
 //! mappings of the NATs. Each node selects alone, and only a path that has answered. It prefers the punched one.
 //!
 //! A relay forwards only within one address family. If it accepts the binds of a node but passes no probe, the node also uses its
-//! address in the other family.
+//! address in the other family. The kernel redirects only the packets of the selected family, so a node whose tunnel fails on a working
+//! path selects one in the other family.
 //!
 //! To punch, both nodes first send with a low hop limit. These packets open their own NAT and expire before the other one. Linux would
 //! otherwise track them as a connection to the router, and choose another port for the node behind it.
@@ -31,6 +32,9 @@ const FAILED_AT: u32 = 3;
 const GIVEN_UP_AT: u32 = 10;
 /// Number of probes without an answer at which the other family of the relays is tried. The member has had time to bind by then.
 const BOTH_FAMILIES_AT: u32 = 8;
+/// Number of failed handshakes on a working path at which a node leaves its family. They differ, so that two nodes do not swap.
+const LEAVE_IPV6_AT: u32 = 3;
+const LEAVE_IPV4_AT: u32 = 6;
 /// Interval of the binds, which keep the pair in a relay.
 const BIND_EVERY: Duration = Duration::from_mins(2);
 
@@ -131,6 +135,8 @@ pub(super) struct PathSelector {
     /// The address of the member as a relay sees it, unless it sees this node there too.
     other_site: Option<IpAddr>,
     uses_both_families: bool,
+    /// The handshakes that have failed in a row, although the selected path has answered.
+    failed_handshakes: u32,
     actions: Vec<PairAction>,
 }
 
@@ -145,6 +151,7 @@ impl PathSelector {
             punch: HolePunch::new(now),
             other_site: None,
             uses_both_families: false,
+            failed_handshakes: 0,
             actions: Vec::new(),
         }
     }
@@ -212,6 +219,31 @@ impl PathSelector {
     pub(super) fn probe(&mut self, now: Instant) {
         for path in &mut self.candidates {
             path.probe(now);
+        }
+    }
+
+    /// Handles a round trip through the tunnel.
+    pub(super) fn handle_pong(&mut self) {
+        self.failed_handshakes = 0;
+    }
+
+    /// Handles a handshake after which the tunnel still fails. The member may have selected the other family.
+    pub(super) fn handle_failed_handshake(&mut self) {
+        let selected = self.selected().filter(|selected| selected.is_confirmed());
+        let Some(is_ipv6) = selected.map(|selected| selected.address.is_ipv6()) else {
+            self.failed_handshakes = 0;
+            return;
+        };
+        self.failed_handshakes += 1;
+        let limit = if is_ipv6 {
+            LEAVE_IPV6_AT
+        } else {
+            LEAVE_IPV4_AT
+        };
+        let other = (self.candidates.iter())
+            .find(|path| path.is_confirmed() && path.address.is_ipv6() != is_ipv6);
+        if let Some(other) = other.filter(|_| self.failed_handshakes >= limit) {
+            self.set_selected(other.address);
         }
     }
 
@@ -354,27 +386,13 @@ impl PathSelector {
     }
 
     fn select(&mut self, now: Instant) {
-        let is_selected = |path: &PathCandidate| Some(path.address) == self.selected;
-        let usable = (self.candidates.iter())
-            .filter(|path| path.is_confirmed() || is_selected(path) && path.is_working());
-        // The kernel redirects only the packets of the selected family, so both nodes must prefer the same one.
-        let best = usable.min_by_key(|path| {
-            let is_relayed = path.relay.is_some();
-            let is_stale_punch = !is_relayed && !path.is_confirmed();
-            (
-                is_relayed,
-                path.address.is_ipv6(),
-                is_stale_punch,
-                !is_selected(path),
-            )
-        });
+        let paths = || self.candidates.iter();
+        let best = paths()
+            .find(|path| path.relay.is_none() && path.is_confirmed())
+            .or(self.selected().filter(|selected| selected.is_working()))
+            .or_else(|| paths().find(|path| path.is_confirmed()));
         if let Some(address) = best.map(|path| path.address) {
-            self.selected = Some(address);
-            // The route to the anchor selects the source address, which must also suit the path.
-            let kind = |ip: IpAddr| (ip.is_ipv4(), is_public(ip));
-            self.anchor
-                .take_if(|anchor| kind(*anchor) != kind(address.ip()));
-            self.anchor.get_or_insert(address.ip());
+            self.set_selected(address);
         }
         let is_given_up = |path: &mut PathCandidate| {
             let has_failed = path.relay.is_none() && path.probes.count() >= GIVEN_UP_AT;
@@ -385,6 +403,17 @@ impl PathSelector {
                 self.punch = HolePunch::new(now);
             }
         }
+    }
+
+    fn set_selected(&mut self, address: SocketAddr) {
+        if self.selected.replace(address) != Some(address) {
+            self.failed_handshakes = 0;
+        }
+        // The route to the anchor selects the source address, which must also suit the path.
+        let kind = |ip: IpAddr| (ip.is_ipv4(), is_public(ip));
+        self.anchor
+            .take_if(|anchor| kind(*anchor) != kind(address.ip()));
+        self.anchor.get_or_insert(address.ip());
     }
 
     /// Returns the relay through which to request a punch, and the address that it sees. `None` while there is a punched path.

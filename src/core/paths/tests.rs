@@ -2,7 +2,7 @@
 
 use std::{
     fmt::Write,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use super::{
@@ -20,6 +20,10 @@ const ONE: NodeId = NodeId(2);
 const OTHER: NodeId = NodeId(3);
 const STRANGER: NodeId = NodeId(9);
 const LISTED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 7)), 9338);
+const RELAY_V6: SocketAddr = SocketAddr::new(
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9)),
+    9338,
+);
 
 #[test]
 fn offer_with_forged_card_is_dropped() {
@@ -100,19 +104,40 @@ fn bind_in_the_other_family_keeps_the_pair() {
 }
 
 #[test]
-fn relayed_pair_moves_to_ipv4_when_both_families_work() {
-    let v6: SocketAddr = "[2001:db8::3]:9338".parse().unwrap();
-    let mut selector = PathSelector::new(at(0), ONE, 61_000);
-    selector.set_relays(at(0), &[(OTHER, v6), (OTHER, address(OTHER))]);
+fn relayed_pair_keeps_its_family_while_the_tunnel_works() {
+    let mut selector = with_both_families([RELAY_V6, address(OTHER)]);
+
+    for _ in 0..10 {
+        selector.handle_failed_handshake();
+        selector.handle_pong();
+        selector.update(at(0));
+    }
+
+    assert_eq!(selector.redirect().unwrap().path, RELAY_V6);
+}
+
+#[test]
+fn nodes_in_different_families_meet_in_one() {
+    let mut nodes =
+        [[RELAY_V6, address(OTHER)], [address(OTHER), RELAY_V6]].map(with_both_families);
+
+    for node in &mut nodes {
+        (0..3).for_each(|_| node.handle_failed_handshake());
+        node.update(at(0));
+    }
+
+    let selected = nodes.map(|node| node.redirect().unwrap().path);
+    assert_eq!(selected, [address(OTHER); 2]);
+}
+
+#[test]
+fn node_follows_a_member_that_stays_in_ipv6() {
+    let mut selector = with_both_families([address(OTHER), RELAY_V6]);
+
+    (0..6).for_each(|_| selector.handle_failed_handshake());
     selector.update(at(0));
 
-    let selected = [v6, address(OTHER), v6].map(|source| {
-        selector.handle_answer(at(0), source);
-        selector.update(at(0));
-        selector.redirect().unwrap().path
-    });
-
-    assert_eq!(selected, [v6, address(OTHER), address(OTHER)]);
+    assert_eq!(selector.redirect().unwrap().path, RELAY_V6);
 }
 
 #[test]
@@ -131,17 +156,32 @@ fn listed_address_is_called_when_a_member_is_down_just_after_a_check() {
 
 #[test]
 fn restarted_node_calls_the_stored_address_of_a_member_that_is_down() {
-    let earlier = with_checked_member();
+    let mut history = with_checked_member().history();
+    history.separated.insert(OTHER);
     let members = with_member_down();
     let mut paths = Paths::new(Arc::new(Unsigned), 1);
 
-    paths.restore_history(&earlier.history());
+    paths.restore_history(&history);
     paths.enable(at(1), &members, settings(true), PathPlan::default());
 
     assert_eq!(
         fail_calls(&mut paths, &members)[..2],
         [address(ONE), LISTED]
     );
+}
+
+#[test]
+fn stored_addresses_are_dropped_after_the_last_member_behind_nat() {
+    let history = with_checked_member().history();
+    let members = with_member_down();
+    let mut paths = Paths::new(Arc::new(Unsigned), 1);
+
+    paths.restore_history(&history);
+    paths.enable(at(1), &members, settings(true), PathPlan::default());
+
+    assert_eq!(history.listed[&ONE], [LISTED]);
+    assert!(paths.history().listed.is_empty());
+    assert_eq!(fail_calls(&mut paths, &members), []);
 }
 
 #[test]
@@ -247,6 +287,18 @@ fn settings(relays: bool) -> PathSettings {
         is_address_own: true,
         relays,
     }
+}
+
+/// Returns a selector whose relays have answered in this order.
+fn with_both_families(answers: [SocketAddr; 2]) -> PathSelector {
+    let mut selector = PathSelector::new(at(0), ONE, 61_000);
+    selector.set_relays(at(0), &[(STRANGER, RELAY_V6), (OTHER, address(OTHER))]);
+    selector.update(at(0));
+    for source in answers {
+        selector.handle_answer(at(0), source);
+        selector.update(at(0));
+    }
+    selector
 }
 
 /// Returns a node that has just found [`ONE`] direct, because that member lists an address.

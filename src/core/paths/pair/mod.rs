@@ -425,6 +425,9 @@ impl PairState {
             // WireGuard may have followed a late packet on the port.
             self.round += 1;
         }
+        if let Some(selector) = &mut self.selector {
+            selector.handle_pong();
+        }
         if self.check.take().is_some() {
             self.calls.cancel();
         }
@@ -655,6 +658,9 @@ impl PairState {
         }
         if self.next_round.take_if(|at| *at <= now).is_some() {
             self.round = self.round.wrapping_add(1);
+            if let Some(selector) = &mut self.selector {
+                selector.handle_failed_handshake();
+            }
             self.probe_paths(now);
         }
         // Handshakes that both nodes start at the same moment fail.
