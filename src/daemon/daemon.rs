@@ -718,6 +718,11 @@ impl Daemon {
         while self.services.join_next().await.is_some() {}
         self.tasks.close();
         self.tasks.wait().await;
+        if !ended.is_permanent()
+            && let Err(error) = self.overlay.shared_dataplane().hand_over().await
+        {
+            tracing::warn!(%error, "cannot prepare the source filters for a rollback: an earlier release would write them again");
+        }
     }
 
     /// Removes this node's networks from the engine. The engine calls the plugin for that, so the plugin must still be served.

@@ -226,6 +226,12 @@ pub trait Dataplane: Send + Sync {
         None
     }
 
+    /// Leaves the kernel in a state that every release can continue from. Called last before the daemon ends.
+    #[doc(hidden)]
+    fn hand_over(&self) -> BoxFuture<'_, Result<(), DataplaneError>> {
+        Box::pin(future::ready(Ok(())))
+    }
+
     /// Invalidates the cache, because another program may have changed the kernel state without a notification.
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {
         Box::pin(future::ready(()))

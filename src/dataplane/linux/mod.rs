@@ -45,7 +45,7 @@ use self::{
         netlink::{Netlink, refused},
         notifications,
     },
-    nft::vtep_allowlist::VtepAllowlists,
+    nft::{vtep_allowlist::VtepAllowlists, vtep_rules::RuleLayout},
     overlay::{
         actual_state::{expect, has_no_link, read_links},
         announce::{self, UnusualMacs},
@@ -198,6 +198,7 @@ impl Kernel {
 
     /// Starts the [`TunnelGuard`] of the node with this address. Call it before any other method.
     pub async fn start_guard(&self, vtep: Vtep) -> Result<(), DataplaneError> {
+        self.allowlists.set_layout(RuleLayout::Indexed).await?;
         let tunnels = self.allowlists.tunnels().await?;
         self.guard.start(vtep.0, tunnels).await;
         Ok(())
@@ -685,6 +686,10 @@ impl Dataplane for Kernel {
 
     fn namespace_path(&self, network: NetworkId) -> Option<PathBuf> {
         std::path::absolute(namespace::place(&self.directory, network)).ok()
+    }
+
+    fn hand_over(&self) -> BoxFuture<'_, Result<(), DataplaneError>> {
+        Box::pin(self.allowlists.set_layout(RuleLayout::Flat))
     }
 
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {

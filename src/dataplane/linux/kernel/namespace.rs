@@ -33,7 +33,7 @@ const NAMED: [&str; 2] = ["/run/netns", "/run/docker/netns"];
 
 /// Settings under `/proc/sys/net` of a new namespace. Packets are forwarded between the subnets of a network. The links
 /// get no automatic link-local addresses. All subnets share one bridge, so the kernel would send ICMP redirects for
-/// packets between them; this is disabled.
+/// packets between them; this is disabled. With the module `br_netfilter`, each bridged frame would also pass the hooks of IP.
 const SYSCTLS: &[(&str, &str)] = &[
     ("ipv4/ip_forward", "1"),
     ("ipv4/conf/all/send_redirects", "0"),
@@ -42,6 +42,9 @@ const SYSCTLS: &[(&str, &str)] = &[
     ("ipv6/conf/all/forwarding", "1"),
     ("ipv6/conf/default/addr_gen_mode", "1"),
     ("ipv6/conf/default/accept_ra", "0"),
+    ("bridge/bridge-nf-call-arptables", "0"),
+    ("bridge/bridge-nf-call-iptables", "0"),
+    ("bridge/bridge-nf-call-ip6tables", "0"),
 ];
 
 /// Runs `work` in a thread inside `namespace`, in the context of the runtime.

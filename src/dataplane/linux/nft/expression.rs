@@ -4,7 +4,12 @@ use std::ops::Range;
 
 use nix::libc;
 
-use super::{TableFamily, netlink::Attributes, value::REGISTER_SIZE};
+use super::{
+    TableFamily,
+    inline_map::{INLINE_NAME, InlineMap},
+    netlink::Attributes,
+    value::REGISTER_SIZE,
+};
 use crate::core::model::Family;
 
 const NFTA_BITWISE_SREG: u16 = 1;
@@ -22,7 +27,7 @@ const NFTA_CT_SREG: u16 = 4;
 const NFT_CT_ZONE: u32 = 17;
 pub(super) const NFT_CT_SRC_IP: i32 = 19;
 pub(super) const NFT_CT_SRC_IP6: i32 = 21;
-const NFTA_DATA_VERDICT: u16 = 2;
+pub(super) const NFTA_DATA_VERDICT: u16 = 2;
 const NFTA_DUP_SREG_ADDR: u16 = 1;
 const NFTA_DUP_SREG_DEV: u16 = 2;
 const NFTA_DYNSET_SET_NAME: u16 = 1;
@@ -55,6 +60,7 @@ const NFTA_LIMIT_BURST: u16 = 3;
 const NFTA_LOOKUP_SET: u16 = 1;
 const NFTA_LOOKUP_SREG: u16 = 2;
 const NFTA_LOOKUP_DREG: u16 = 3;
+const NFTA_LOOKUP_SET_ID: u16 = 4;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFTA_MASQ_FLAGS: u16 = 1;
@@ -92,7 +98,7 @@ const NFTA_TARGET_INFO: u16 = 3;
 const NFTA_TPROXY_FAMILY: u16 = 1;
 const NFTA_TPROXY_REG_ADDR: u16 = 2;
 const NFTA_TPROXY_REG_PORT: u16 = 3;
-const NFTA_VERDICT_CODE: u16 = 1;
+pub(super) const NFTA_VERDICT_CODE: u16 = 1;
 
 /// A position in the registers, in bytes from the first one.
 #[derive(Clone, Copy, Debug)]
@@ -157,6 +163,8 @@ pub(super) enum Expression {
         set: String,
         is_negated: bool,
     },
+    /// Replaces the key in the register by its value, or applies its verdict. The rule ends if there is none.
+    LookupInline(InlineMap),
     /// Adds the key in the register to a set.
     AddToSet(String),
     /// The same with a counter for each key.
@@ -272,6 +280,14 @@ impl Expression {
                     .number(NFTA_LOOKUP_SREG, first)
                     .number(NFTA_LOOKUP_FLAGS, flags);
                 ("lookup", data)
+            }
+            Self::LookupInline(map) => {
+                let result = map.data.map_or(libc::NFT_REG_VERDICT as u32, |_| first);
+                let data = data
+                    .text(NFTA_LOOKUP_SET, INLINE_NAME)
+                    .number(NFTA_LOOKUP_SET_ID, map.id)
+                    .number(NFTA_LOOKUP_SREG, first);
+                ("lookup", data.number(NFTA_LOOKUP_DREG, result))
             }
             Self::AddToSet(set) | Self::CountInSet(set) => {
                 let mut data = data

@@ -25,6 +25,7 @@
 pub(super) mod conntrack;
 mod edit;
 mod expression;
+mod inline_map;
 mod netlink;
 pub mod operand;
 pub(super) mod queue;
@@ -35,6 +36,7 @@ pub(super) mod trace;
 mod transaction;
 mod value;
 pub(super) mod vtep_allowlist;
+pub(super) mod vtep_rules;
 
 pub(super) use edit::Edit;
 pub use operand::Operand;

@@ -3,11 +3,12 @@
 use nix::libc;
 
 use super::{
-    Address, Map, Operand, Protocol, Set, TableFamily, Value,
+    Address, Chain, Map, Operand, Protocol, Set, TableFamily, Value,
     expression::{
         Expression, Field, Header, NFT_DYNSET_OP_DELETE, NFTA_FIB_F_DADDR, NFTA_FIB_F_IIF,
         NFTA_FIB_F_SADDR, Register, Source,
     },
+    inline_map::InlineMap,
     netlink::Attributes,
     operand::{self, constant},
     value::padded_length,
@@ -335,6 +336,27 @@ impl Rule {
         loaded.then(Expression::SetMeta(libc::NFT_META_PRIORITY))
     }
 
+    /// `meta priority set key map { … }`
+    pub(in crate::linux) fn set_priority_by<K: Value>(
+        self,
+        key: Operand<K>,
+        priorities: impl Iterator<Item = (K, u32)>,
+    ) -> Self {
+        let map = InlineMap::of_priorities(priorities);
+        let loaded = self.load(key).then(Expression::LookupInline(map));
+        loaded.then(Expression::SetMeta(libc::NFT_META_PRIORITY))
+    }
+
+    /// `key vmap { … : goto chain }`
+    pub(in crate::linux) fn go_to_by<K: Value>(
+        self,
+        key: Operand<K>,
+        chains: impl Iterator<Item = (K, Chain)>,
+    ) -> Self {
+        let map = InlineMap::of_chains(chains);
+        self.load(key).then(Expression::LookupInline(map))
+    }
+
     /// `ct mark set mark`
     pub fn set_connection_mark(self, mark: Operand<u32>) -> Self {
         let loaded = self.load(mark);
@@ -475,6 +497,16 @@ impl Rule {
     pub(super) fn changes_headers(&self) -> bool {
         let mut expressions = self.expressions.iter();
         expressions.any(|expression| matches!(expression, Expression::SetPayload { .. }))
+    }
+
+    /// Returns the maps that must be created with it.
+    pub(super) fn inline_maps(&mut self) -> impl Iterator<Item = &mut InlineMap> {
+        self.expressions.iter_mut().filter_map(|expression| {
+            let Expression::LookupInline(map) = expression else {
+                return None;
+            };
+            Some(map)
+        })
     }
 
     /// Returns the list of expressions for a table of this family; `None` if the rule needs the other address family.

@@ -1,14 +1,15 @@
 //! Changes of one table: chains, rules, sets and their elements. The constants have the names of `nf_tables.h`.
 
-use std::{fs, io, time::Duration};
+use std::{borrow::Cow, fs, io, time::Duration};
 
 use nix::libc;
 
 use super::{
     Map, Rule, Set, Table, TableFamily, Value,
+    inline_map::{INLINE_NAME, InlineMap, element},
     netlink::{
-        self, Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS,
-        NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME,
+        self, Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET,
+        NFTA_SET_NAME,
     },
 };
 
@@ -27,6 +28,7 @@ const NFTA_SET_DATA_TYPE: u16 = 6;
 const NFTA_SET_DATA_LEN: u16 = 7;
 const NFTA_SET_DESC: u16 = 9;
 const NFTA_SET_DESC_SIZE: u16 = 1;
+const NFTA_SET_ELEM_LIST_SET_ID: u16 = 4;
 const NFTA_SET_ID: u16 = 10;
 const NFTA_SET_TIMEOUT: u16 = 11;
 const NFTA_SET_USERDATA: u16 = 13;
@@ -39,6 +41,7 @@ const NF_INET_INGRESS: i32 = 5;
 const KEY_BYTE_ORDER: u8 = 0;
 const DATA_BYTE_ORDER: u8 = 1;
 const HOST_ORDER: u32 = 1;
+const NETWORK_ORDER: u32 = 2;
 
 /// Maximum number of elements in a message; more are split. A list is limited to 64 KiB, and an element to 148 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 400;
@@ -63,9 +66,10 @@ pub enum Hook {
 /// A chain that is attached to a hook, and accepts the packets that no rule drops.
 #[derive(Clone, Debug)]
 pub struct Chain {
-    name: &'static str,
+    name: Cow<'static, str>,
     kind: &'static str,
-    hook: Hook,
+    /// `None` for a chain that only rules lead to.
+    hook: Option<Hook>,
     priority: i32,
 }
 
@@ -73,9 +77,9 @@ impl Chain {
     /// A chain that sees every packet. Chains with a lower priority run first.
     pub const fn filter(name: &'static str, hook: Hook, priority: i32) -> Self {
         Self {
-            name,
+            name: Cow::Borrowed(name),
             kind: "filter",
-            hook,
+            hook: Some(hook),
             priority,
         }
     }
@@ -83,9 +87,9 @@ impl Chain {
     /// A chain for address translation, which sees the first packet of each connection.
     pub const fn nat(name: &'static str, hook: Hook, priority: i32) -> Self {
         Self {
-            name,
+            name: Cow::Borrowed(name),
             kind: "nat",
-            hook,
+            hook: Some(hook),
             priority,
         }
     }
@@ -93,16 +97,30 @@ impl Chain {
     /// A chain for packets from this host, which are routed again if a rule changes their addresses.
     pub const fn route(name: &'static str, priority: i32) -> Self {
         Self {
-            name,
+            name: Cow::Borrowed(name),
             kind: "route",
-            hook: Hook::Output,
+            hook: Some(Hook::Output),
             priority,
         }
     }
 
-    fn encode_hook(&self, family: TableFamily) -> Attributes {
+    /// A chain without a hook, as the target of `goto`.
+    pub(in crate::linux) fn regular(name: String) -> Self {
+        Self {
+            name: name.into(),
+            kind: "filter",
+            hook: None,
+            priority: 0,
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn encode_hook(&self, hook: &Hook, family: TableFamily) -> Attributes {
         // Bridges have the same numbers as IP.
-        let number = match self.hook {
+        let number = match hook {
             Hook::Ingress(_) if family == TableFamily::Netdev => libc::NF_NETDEV_INGRESS,
             Hook::Ingress(_) => NF_INET_INGRESS,
             Hook::Prerouting => libc::NF_INET_PRE_ROUTING,
@@ -111,13 +129,13 @@ impl Chain {
             Hook::Output => libc::NF_INET_LOCAL_OUT,
             Hook::Postrouting => libc::NF_INET_POST_ROUTING,
         };
-        let hook = Attributes::default()
+        let encoded = Attributes::default()
             .number(NFTA_HOOK_HOOKNUM, number as u32)
             .number(NFTA_HOOK_PRIORITY, self.priority.cast_unsigned());
-        if let Hook::Ingress(interface) = &self.hook {
-            return hook.text(NFTA_HOOK_DEV, interface);
+        if let Hook::Ingress(interface) = hook {
+            return encoded.text(NFTA_HOOK_DEV, interface);
         }
-        hook
+        encoded
     }
 }
 
@@ -169,21 +187,32 @@ impl<'a> Transaction<'a> {
 
     /// Creates a chain, unless it exists.
     pub fn add_chain(&mut self, chain: &Chain) -> &mut Self {
-        let attributes = (self.table.attributes())
-            .text(NFTA_CHAIN_NAME, chain.name)
-            .nested(NFTA_CHAIN_HOOK, &chain.encode_hook(self.table.family))
-            .text(NFTA_CHAIN_TYPE, chain.kind);
+        let mut attributes = self.table.attributes().text(NFTA_CHAIN_NAME, &chain.name);
+        if let Some(hook) = &chain.hook {
+            attributes = attributes
+                .nested(NFTA_CHAIN_HOOK, &chain.encode_hook(hook, self.table.family))
+                .text(NFTA_CHAIN_TYPE, chain.kind);
+        }
         self.create(libc::NFT_MSG_NEWCHAIN, attributes)
+    }
+
+    /// Deletes a chain that has no rules, and to which no rule leads.
+    pub(in crate::linux) fn delete_chain(&mut self, chain: &Chain) -> &mut Self {
+        let attributes = self.table.attributes().text(NFTA_CHAIN_NAME, &chain.name);
+        self.delete(libc::NFT_MSG_DELCHAIN, attributes)
     }
 
     /// Deletes the rules of a chain. Sets and maps stay.
     pub fn flush_chain(&mut self, chain: &Chain) -> &mut Self {
-        let attributes = self.table.attributes().text(NFTA_RULE_CHAIN, chain.name);
+        let attributes = self.table.attributes().text(NFTA_RULE_CHAIN, &chain.name);
         self.delete(libc::NFT_MSG_DELRULE, attributes)
     }
 
     /// Appends a rule to a chain. The transaction fails with `InvalidInput` if the table never sees its address family.
-    pub fn add_rule(&mut self, chain: &Chain, rule: Rule) -> &mut Self {
+    pub fn add_rule(&mut self, chain: &Chain, mut rule: Rule) -> &mut Self {
+        for map in rule.inline_maps() {
+            self.add_inline_map(map);
+        }
         self.changes_headers |= rule.changes_headers();
         let Some(expressions) = rule.encode(self.table.family) else {
             // The kernel would accept the rule, but `nft list ruleset` can crash on it.
@@ -191,9 +220,39 @@ impl<'a> Transaction<'a> {
             return self;
         };
         let attributes = (self.table.attributes())
-            .text(NFTA_RULE_CHAIN, chain.name)
+            .text(NFTA_RULE_CHAIN, &chain.name)
             .nested(NFTA_RULE_EXPRESSIONS, &expressions);
         self.create(libc::NFT_MSG_NEWRULE, attributes)
+    }
+
+    /// Creates the map of the next rule, and sets its id. The kernel deletes it with that rule.
+    fn add_inline_map(&mut self, map: &mut InlineMap) {
+        map.id = self.changes.len() as u32;
+        let flags = libc::NFT_SET_ANONYMOUS | libc::NFT_SET_CONSTANT | libc::NFT_SET_MAP;
+        let size = Attributes::default().number(NFTA_SET_DESC_SIZE, map.elements.len() as u32);
+        let notes = [
+            order_note(KEY_BYTE_ORDER, NETWORK_ORDER),
+            order_note(DATA_BYTE_ORDER, HOST_ORDER),
+        ];
+        let attributes = (self.table.attributes())
+            .text(NFTA_SET_NAME, INLINE_NAME)
+            .number(NFTA_SET_FLAGS, flags as u32)
+            .number(NFTA_SET_ID, map.id)
+            .number(NFTA_SET_KEY_TYPE, map.key_type)
+            .number(NFTA_SET_KEY_LEN, map.key_length as u32)
+            .nested(NFTA_SET_DESC, &size)
+            .bytes(NFTA_SET_USERDATA, &notes.concat());
+        let attributes = match map.data {
+            Some((kind, length)) => attributes
+                .number(NFTA_SET_DATA_TYPE, kind)
+                .number(NFTA_SET_DATA_LEN, length as u32),
+            None => attributes.number(NFTA_SET_DATA_TYPE, libc::NFT_DATA_VERDICT),
+        };
+        self.create(libc::NFT_MSG_NEWSET, attributes);
+        for list in self.element_lists(INLINE_NAME, std::mem::take(&mut map.elements)) {
+            let list = list.number(NFTA_SET_ELEM_LIST_SET_ID, map.id);
+            self.create(libc::NFT_MSG_NEWSETELEM, list);
+        }
     }
 
     /// Creates an empty set or map, unless it exists.
@@ -394,14 +453,15 @@ fn is_in_user_namespace() -> bool {
     ids.is_ok_and(|ids| ids.split_whitespace().ne(["0", "0", "4294967295"]))
 }
 
-fn element(key: &impl Value) -> Attributes {
-    Attributes::default().value(NFTA_SET_ELEM_KEY, &key.encode())
+fn byte_order_note<T: Value>(kind: u8) -> Vec<u8> {
+    if T::IS_HOST_ORDER {
+        order_note(kind, HOST_ORDER)
+    } else {
+        Vec::new()
+    }
 }
 
-fn byte_order_note<T: Value>(kind: u8) -> Vec<u8> {
-    let order = HOST_ORDER.to_ne_bytes();
-    match T::IS_HOST_ORDER {
-        true => [&[kind, order.len() as u8][..], &order].concat(),
-        false => Vec::new(),
-    }
+fn order_note(kind: u8, order: u32) -> Vec<u8> {
+    let order = order.to_ne_bytes();
+    [&[kind, order.len() as u8][..], &order].concat()
 }

@@ -1,7 +1,7 @@
 //! The nftables rules that accept tunnel packets only from members.
 
 use super::{
-    nft::{Chain, Hook, Rule, Table, TableFamily},
+    nft::{Chain, Hook, Rule, Table, TableFamily, vtep_rules::RuleLayout},
     *,
 };
 
@@ -20,7 +20,7 @@ const RELEASED: [(&str, [&str; 2]); 2] = [
 
 #[test]
 #[ignore = "needs root and nft"]
-fn rules_are_those_of_release_0_2_0() {
+fn rules_after_a_stop_are_those_of_release_0_2_0() {
     for (ruleset, members) in RELEASED {
         in_a_namespace(async move |_place| {
             let (filters, _works) = VtepAllowlists::open().await;
@@ -28,6 +28,7 @@ fn rules_are_those_of_release_0_2_0() {
             for (network, vni, allowlist) in released_filters(members) {
                 filters.set(network, vni, Some(allowlist)).await.unwrap();
             }
+            filters.set_layout(RuleLayout::Flat).await.unwrap();
 
             assert_eq!(nft(&["list", "ruleset"]), ruleset);
         });
@@ -60,6 +61,77 @@ fn rules_of_release_0_2_0_are_adopted_without_a_change() {
 
 #[test]
 #[ignore = "needs root and nft"]
+fn packet_passes_as_many_rules_with_200_networks_as_with_one() {
+    in_a_namespace(async |place| {
+        let kernel = open(&place).await;
+        kernel
+            .start_guard(Vtep([192, 0, 2, 9].into()))
+            .await
+            .unwrap();
+        let mut counts = Vec::new();
+
+        for network in 1..=200 {
+            let allowlist = VtepAllowlist {
+                port: 4789,
+                members: [Vtep([192, 0, 2, 1].into())].into(),
+                is_encrypted: true,
+            };
+            let (id, vni) = (NetworkId(network), vni(4095 + network));
+            kernel
+                .allowlists
+                .set(id, vni, Some(allowlist))
+                .await
+                .unwrap();
+            kernel.guard.set_tunnel(id, vni, Some(4789)).await;
+            if [1, 200].contains(&network) {
+                let chains = [
+                    ("weft", "input"),
+                    ("weft", "output"),
+                    ("weft", "input-vni4096-port4789"),
+                    ("weft-guard", "tags"),
+                ];
+                counts.push(chains.map(|(table, chain)| {
+                    let listed = nft(&["--handle", "list", "chain", "inet", table, chain]);
+                    let lines = listed.lines().filter(|line| line.contains("# handle"));
+                    lines.filter(|line| line.starts_with("\t\t")).count()
+                }));
+            }
+        }
+
+        assert_eq!(counts, [[1, 1, 3, 2]; 2]);
+    });
+}
+
+#[test]
+#[ignore = "needs root and nft"]
+fn rules_of_release_0_2_0_are_indexed_at_the_start_and_can_be_saved_and_loaded() {
+    let (ruleset, members) = RELEASED[0];
+    in_a_namespace(async move |place| {
+        nft(&[ruleset]);
+        let kernel = open(&place).await;
+
+        kernel
+            .start_guard(Vtep([192, 0, 2, 9].into()))
+            .await
+            .unwrap();
+
+        let tags = nft(&["list", "chain", "inet", "weft-guard", "tags"]);
+        assert!(
+            tags.contains("map { 0x1000 : 7000:10, 0x1001 : 7000:20 }"),
+            "{tags}"
+        );
+        let saved = nft(&["list", "table", "inet", "weft"]);
+        assert!(saved.contains("goto output-vni4097-port4789"), "{saved}");
+        nft(&[&format!("delete table inet weft\n{saved}")]);
+        let (filters, _works) = VtepAllowlists::open().await;
+        for (network, vni, allowlist) in released_filters(members) {
+            assert_eq!(filters.list(network).await.unwrap()[&vni], allowlist);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root and nft"]
 fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -68,7 +140,8 @@ fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
         for line in [
             "elements = { 192.0.2.1, 192.0.2.2 }",
             "type filter hook input priority filter - 10; policy accept;",
-            "udp dport 4789 @th,96,24 0x1000 ip saddr != @n1-vni4096-port4789-ip4 counter packets 0 bytes 0 drop",
+            "udp dport 4789 @th,96,24 vmap { 0x1000 : goto input-vni4096-port4789 }",
+            "ip saddr != @n1-vni4096-port4789-ip4 counter packets 0 bytes 0 drop",
         ] {
             assert!(before.contains(line), "{line}: {before}");
         }

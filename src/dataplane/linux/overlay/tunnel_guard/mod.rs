@@ -77,8 +77,11 @@ struct GuardSettings {
 
 impl GuardSettings {
     fn all_ports(&self) -> BTreeSet<u16> {
-        let of_tunnels = self.tunnels.values().map(|(_, port)| *port);
-        self.ports.iter().copied().chain(of_tunnels).collect()
+        &self.ports | &self.tunnel_ports()
+    }
+
+    fn tunnel_ports(&self) -> BTreeSet<u16> {
+        self.tunnels.values().map(|(_, port)| *port).collect()
     }
 }
 
@@ -240,7 +243,8 @@ impl TunnelGuard {
             Some(before) => {
                 rules::replace_tags(&mut transaction, desired);
                 transaction.commit().await?;
-                Ok(before.rule_count - before.settings.tunnels.len() + desired.tunnels.len())
+                Ok(before.rule_count - before.settings.tunnel_ports().len()
+                    + desired.tunnel_ports().len())
             }
             None => {
                 rules::replace_table(&mut transaction, desired);

@@ -21,7 +21,7 @@ use crate::{
     linux::{
         nft::{
             Chain, Hook, InterfaceName, Protocol, Rule, Set, Transaction, operand,
-            vtep_allowlist::VNI_OFFSET,
+            vtep_rules::{packet_vni, vni_bytes},
         },
         overlay::name::TUNNEL_PREFIX,
     },
@@ -80,13 +80,13 @@ pub(super) fn replace_table(transaction: &mut Transaction<'_>, settings: &GuardS
 /// Sets `meta priority` of each packet to the tag of the network with its VNI. The decapsulated frames inherit the priority.
 pub(super) fn replace_tags(transaction: &mut Transaction<'_>, settings: &GuardSettings) {
     transaction.flush_chain(&TAGS);
-    for (vni, (network, port)) in &settings.tunnels {
-        let [_, vni @ ..] = vni.get().to_be_bytes();
-        let of_tunnel = like_vxlan()
+    for port in settings.tunnel_ports() {
+        let tunnels = settings.tunnels.iter().filter(|(_, (_, of))| *of == port);
+        let tags = tunnels.map(|(vni, (network, _))| (vni_bytes(*vni), tag(*network)));
+        let to_port = like_vxlan()
             .if_equal(operand::packet_type(), [libc::PACKET_HOST])
-            .if_equal(operand::destination_port(), *port)
-            .if_equal(operand::transport_header(VNI_OFFSET), vni);
-        transaction.add_rule(&TAGS, of_tunnel.set_priority(tag(*network)).accept());
+            .if_equal(operand::destination_port(), port);
+        transaction.add_rule(&TAGS, to_port.set_priority_by(packet_vni(), tags).accept());
     }
     transaction.add_rule(&TAGS, to_tunnel().set_priority(tag(NetworkId::CLUSTER)));
 }
