@@ -6,6 +6,7 @@
 mod description_files;
 mod status;
 mod supervisor;
+mod watchdog;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -12,7 +12,7 @@ use tokio::{
 use weft_core::model::EndpointId;
 use weft_transport::{Backoff, Handle, RetryLog, Stopped, clock::next_tick};
 
-use super::SandboxDns;
+use super::{SandboxDns, watchdog::Watchdog};
 use crate::{
     InstalledRoutes,
     follower::NameFollower,
@@ -25,8 +25,6 @@ use crate::{
     },
 };
 
-/// Number of pings without an answer after which the process is killed. All queries of containers wait for a process that hangs.
-const MISSED_MAX: u32 = 4;
 /// First and longest pause before another process is started. The pause is reset after a process that has run for the longest one.
 const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(10));
 /// Number of consecutive failures that are not in the status.
@@ -96,7 +94,9 @@ impl SandboxDns {
         follower: NameFollower,
     ) -> Result<Infallible, ProcessError> {
         let (stream, mut child) = spawn()?;
-        let Err(error) = self.serve_process(stream, config, follower).await;
+        let Err(error) = self
+            .serve_process(stream, Watchdog::new(child.id()), config, follower)
+            .await;
         if !matches!(error, ProcessError::Stopped(_)) {
             // It may have ended.
             let _ = child.start_kill();
@@ -107,6 +107,7 @@ impl SandboxDns {
     async fn serve_process(
         &self,
         stream: UnixStream,
+        mut watchdog: Watchdog,
         config: &ProcessConfig,
         mut follower: NameFollower,
     ) -> Result<Infallible, ProcessError> {
@@ -115,19 +116,26 @@ impl SandboxDns {
         requests.extend(follower.snapshot().await?.map(ProcessRequest::Names));
         requests.extend(self.take_changes(true));
         requests.push(ProcessRequest::Start);
-        // Pings are counted, so a pause of this daemon is not taken for one of the process.
-        let (mut ping, mut missed) = (pin!(next_tick(PING_INTERVAL)), 0);
+        let mut ping = pin!(next_tick(PING_INTERVAL));
         loop {
-            let sent = timeout(
-                PING_INTERVAL * MISSED_MAX,
-                process.send(std::mem::take(&mut requests)),
-            );
-            sent.await.map_err(|_elapsed| ProcessError::Hangs)??;
+            {
+                let mut sent = pin!(process.send(std::mem::take(&mut requests)));
+                while timeout(PING_INTERVAL, &mut sent)
+                    .await
+                    .ok()
+                    .transpose()?
+                    .is_none()
+                {
+                    if watchdog.hangs() {
+                        return Err(ProcessError::Hangs);
+                    }
+                }
+            }
             tokio::select! {
                 report = reports.next() => match report.ok_or(ProcessError::Ended)? {
                     ProcessReport::State(endpoint, state) => self.set_state(endpoint, state),
                     ProcessReport::Pong(counts) => {
-                        missed = 0;
+                        watchdog.handle_answer();
                         limits::add_counts(counts);
                     }
                     ProcessReport::Panicked(text) => {
@@ -138,10 +146,9 @@ impl SandboxDns {
                 () = self.0.changed.notified() => requests = self.take_changes(false),
                 () = &mut ping => {
                     ping.set(next_tick(PING_INTERVAL));
-                    if missed == MISSED_MAX {
+                    if watchdog.hangs() {
                         return Err(ProcessError::Hangs);
                     }
-                    missed += 1;
                     requests.push(ProcessRequest::Ping);
                 }
             }
