@@ -233,6 +233,25 @@ async fn connections_above_the_limit_are_closed_until_others_end() {
 }
 
 #[tokio::test]
+async fn more_members_than_connections_are_served_and_a_busy_one_keeps_its_own() {
+    let limits = Limits {
+        connections: 16,
+        ..Limits::default()
+    };
+    let (cluster, server) = served(limits).await;
+    let busy = cluster.dialer(5);
+    let members = Vec::from_iter((10..50).map(|node| cluster.dialer(node)));
+
+    for member in members.iter().chain(&members) {
+        assert!(is_served(member, &server).await);
+        assert!(is_served(&busy, &server).await);
+    }
+
+    assert!(server.tls.stats().refused.is_empty());
+    assert_eq!(busy.tls().stats().dialed, 1);
+}
+
+#[tokio::test]
 async fn callers_without_certificate_do_not_use_up_the_connections_of_members() {
     let limits = Limits {
         anonymous_clients: 1,

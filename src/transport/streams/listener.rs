@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore},
     task::{JoinError, JoinSet},
     time::{Instant, timeout},
 };
@@ -35,12 +35,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum interval between log lines with the same reason.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
+/// Idle connections are closed to keep one in this many places free.
+const FREE_SHARE: usize = 4;
+
 /// Maximum length of a refusal text in bytes.
 const REFUSAL_MAX: usize = 1024;
 
 /// Serves calls until `shutdown`, then gives running calls a short time to finish.
 ///
-/// At the limit of connections, further ones are closed and counted.
+/// Near the limit of connections, each new one of a member closes the longest idle one. At the limit, further ones are closed and
+/// counted.
 pub async fn serve(
     listener: TcpListener,
     tls: Tls,
@@ -98,6 +102,8 @@ struct ListenerState {
     shutdown: CancellationToken,
     connections: Arc<Semaphore>,
     anonymous_clients: Arc<Semaphore>,
+    /// The idle connections wait here, and the one that has waited longest is notified first.
+    close_idle: Notify,
     joins: Mutex<TokenBucket>,
     /// When each reason was last logged.
     logged_at: Mutex<BTreeMap<CloseReason, Instant>>,
@@ -120,6 +126,7 @@ impl ListenerState {
             handler,
             connections: Arc::new(Semaphore::new(limits.connections)),
             anonymous_clients: Arc::new(Semaphore::new(limits.anonymous_clients)),
+            close_idle: Notify::new(),
             joins: Mutex::new(TokenBucket::full(&limits, Instant::now())),
             logged_at: Mutex::default(),
             tls,
@@ -210,6 +217,9 @@ impl ListenerState {
         match self.caller(&stream)? {
             Some(node) => {
                 drop(anonymous);
+                if self.is_crowded(FREE_SHARE) {
+                    self.close_idle.notify_one();
+                }
                 let caller = Caller {
                     node: Some(node),
                     addr,
@@ -250,10 +260,13 @@ impl ListenerState {
         trusted: u64,
     ) -> Result<(), CloseReason> {
         let mut reader = FrameReader::new(negotiated(stream));
+        // A caller repeats its request only if a reused connection is closed.
+        let mut is_reused = false;
         loop {
             let begun = tokio::select! {
                 begun = timeout(self.limits.silent_for, reader.begin(stream)) => begun,
                 () = self.shutdown.cancelled() => return Ok(()),
+                () = self.close_idle.notified(), if is_reused => return Ok(()),
             };
             match begun {
                 Ok(Ok(())) if self.tls.ca_removals() != trusted => return Ok(()),
@@ -265,7 +278,9 @@ impl ListenerState {
                 .await
                 .map_err(|_elapsed| CloseReason::SlowFrame)?;
             match self.respond(stream, caller, frame).await? {
-                NextAction::Request => {}
+                // In a burst, no connection may have been idle.
+                NextAction::Request if self.is_crowded(2 * FREE_SHARE) => return Ok(()),
+                NextAction::Request => is_reused = true,
                 NextAction::HangUp => return Ok(()),
             }
         }
@@ -376,6 +391,11 @@ impl ListenerState {
         let ours = negotiated(stream);
         self.answer(stream, status, &[ours]).await?;
         Err(reason)
+    }
+
+    /// Returns whether less than one in this many places for connections is free.
+    fn is_crowded(&self, share: usize) -> bool {
+        self.connections.available_permits() < self.limits.connections / share
     }
 
     fn may_join(&self) -> bool {

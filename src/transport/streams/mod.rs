@@ -145,7 +145,7 @@ pub trait Handler: Send + Sync + 'static {
 /// Limits of a node's streams. The defaults are for production; tests use shorter timeouts.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum number of accepted connections. Further ones are closed.
+    /// Maximum number of accepted connections. Idle ones are closed before it is reached, and further ones at the limit.
     pub connections: usize,
     /// Maximum number of accepted connections that have no client certificate or have not finished the handshake.
     /// Further ones are closed.
