@@ -132,7 +132,7 @@ impl StatusReporter {
     }
 
     pub(crate) async fn inspect(&self) -> Result<NodeInspection, ControllerError> {
-        let endpoints = self.store.access(|store| store.endpoints()).await?.len();
+        let endpoints = self.store.query_endpoints(|own| own.all().count()).await?;
         let problems = self.networks.engine_problems();
         let networks = self.context.network_list().await?;
         let runtime = self.handle.status().await?;

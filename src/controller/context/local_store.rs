@@ -76,8 +76,11 @@ impl LocalStore {
         &self,
         network: NetworkId,
     ) -> Result<Vec<EndpointRecord>, ControllerError> {
-        let own = self.own_endpoints(network).await?.into_iter();
-        Ok(own.map(|endpoint| endpoint.record).collect())
+        let own = self.query_endpoints(move |own| {
+            let records = own.of_network(network).map(|own| own.record.clone());
+            records.collect()
+        });
+        own.await
     }
 
     pub(crate) async fn own_endpoint_by_id(

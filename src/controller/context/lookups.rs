@@ -20,8 +20,11 @@ impl Context {
         &self,
         network: NetworkId,
     ) -> Result<Vec<EndpointView>, ControllerError> {
-        let own = self.store.own_endpoints(network).await?;
-        let mut endpoints: Vec<EndpointView> = own.iter().map(|own| self.view(own, None)).collect();
+        let context = self.clone();
+        let own = self.store.query_endpoints(move |own| {
+            Vec::from_iter(own.of_network(network).map(|own| context.view(own, None)))
+        });
+        let mut endpoints = own.await?;
         let rows = self.handle.rows(ENDPOINTS.of(network)).await?.into_iter();
         let of_others = rows.filter(|row| row.owner != self.node);
         endpoints.extend(of_others.map(|row| EndpointView {
