@@ -189,6 +189,9 @@ impl Gossip {
         let is_ours = from.is_none();
         let is_from_writer = from == Some(log.owner) || log.owner == NodeId::CLUSTER;
         if self.is_checked(ring) {
+            if !is_ours {
+                self.record_writer(now, log.owner);
+            }
             match from {
                 None => return self.push_and_check(now, ring, log, seq),
                 Some(from) if is_from_writer && self.checks.is_checking(from) => return,

@@ -4,6 +4,9 @@
 //! that lacks the log entry pulls it. Its report proves packet loss, so the owner then asks all receivers. A lost push that this misses is
 //! found by the next digest.
 //!
+//! A missing confirmation usually means a busy receiver. So the interval of the queries doubles until a report proves a loss, and they
+//! pause while many nodes write.
+//!
 //! This replaces the announcements of the receivers, which cost each of them a timer and two datagrams, and twenty datagrams with packet
 //! loss. Releases before 0.4.0 do not check, so their pushes are still announced.
 
@@ -31,6 +34,11 @@ const REPETITIONS_MAX_LOSSY: u32 = 12;
 /// For how long all receivers are asked after a lost push, and after a lost probe. Probes are regular, so they also show slight loss.
 const AFTER_LOST_PUSH: Duration = Duration::from_secs(10);
 const AFTER_LOST_PROBE: Duration = Duration::from_mins(5);
+/// Limit of the doublings of the interval.
+const DOUBLINGS_MAX: u32 = 5;
+/// If this many nodes have written within this time, repetitions pause for as long.
+const MANY_WRITERS: usize = 8;
+const WRITERS_WITHIN: Duration = Duration::from_millis(500);
 
 /// The checks of this node, and the members that make their own.
 #[derive(Debug, Default)]
@@ -40,6 +48,9 @@ pub(super) struct PushChecks {
     asks_all_until: Instant,
     /// Live members that check their pushes.
     checking: BTreeSet<NodeId>,
+    /// The owners whose pushes have arrived since a time.
+    writers: (BTreeSet<NodeId>, Instant),
+    many_write_until: Instant,
 }
 
 /// The check of the newest entry of a log. An earlier entry that is missing shows as a gap.
@@ -55,6 +66,8 @@ struct PushCheck {
     unasked: BTreeSet<NodeId>,
     repeat_at: Instant,
     repetitions: u32,
+    /// The repetitions since the last proof of a lost push.
+    doublings: u32,
 }
 
 /// The receivers that a check asks.
@@ -102,6 +115,25 @@ impl Gossip {
         }
     }
 
+    /// Records the owner of a log entry that has arrived.
+    pub(super) fn record_writer(&mut self, now: Instant, owner: NodeId) {
+        let within = WRITERS_WITHIN + DELAYS_PER_RESPONSE * self.delay();
+        let (writers, since) = &mut self.checks.writers;
+        if writers.len() >= MANY_WRITERS || *since + within <= now {
+            writers.clear();
+            *since = now;
+        }
+        writers.insert(owner);
+        if writers.len() >= MANY_WRITERS {
+            self.checks.many_write_until = now + within;
+        }
+    }
+
+    /// Returns whether many nodes write. While datagrams are being lost, the checks are still needed.
+    fn are_checks_paused(&self, now: Instant) -> bool {
+        now < self.checks.many_write_until && !self.is_lossy()
+    }
+
     /// Pushes a log entry of this node to all others on the ring, and starts its check.
     pub(super) fn push_and_check(&mut self, now: Instant, ring: &Ring, log: LogId, seq: u64) {
         for node in ring.others() {
@@ -112,7 +144,8 @@ impl Gossip {
         if seq == 0 {
             return;
         }
-        let asks_all = self.is_lossy || now < self.checks.asks_all_until;
+        let has_loss = self.is_lossy || now < self.checks.asks_all_until;
+        let asks_all = has_loss && !self.are_checks_paused(now);
         let (scope, count, patience) = if asks_all {
             (CheckScope::All, ring.len(), Duration::ZERO)
         } else {
@@ -127,6 +160,7 @@ impl Gossip {
         check.scope = scope;
         check.repeat_at = repeat_at;
         check.repetitions = 0;
+        check.doublings = 0;
         for node in (check.first..check.first + count).map(|at| ring.get(at % ring.len())) {
             if node != self.me && !self.silent.contains(&node) && check.waiting.insert(node) {
                 check.unasked.insert(node);
@@ -154,6 +188,8 @@ impl Gossip {
                 check.scope = CheckScope::Growing;
                 check.repeat_at = now;
             }
+            check.doublings = 0;
+            check.repeat_at = check.repeat_at.min(now + response_time);
             let until = &mut self.checks.asks_all_until;
             *until = (now + AFTER_LOST_PUSH).max(*until);
         }
@@ -161,8 +197,12 @@ impl Gossip {
 
     /// Repeats the queries that were not confirmed in time.
     pub(crate) fn repeat_checks(&mut self, now: Instant, store: &mut LogStore) {
-        let repeat_at = now + self.response_time();
+        let response_time = self.response_time();
+        let paused_until = (self.are_checks_paused(now)).then_some(self.checks.many_write_until);
         self.checks.logs.retain(|&log, check| {
+            if check.repeat_at <= now {
+                check.repeat_at = paused_until.unwrap_or(now);
+            }
             if check.repeat_at > now {
                 return true;
             }
@@ -186,7 +226,8 @@ impl Gossip {
                 self.queues.send_control(node, query);
             }
             check.unasked.clear();
-            check.repeat_at = repeat_at;
+            check.repeat_at = now + response_time * (1 << check.doublings);
+            check.doublings = (check.doublings + 1).min(DOUBLINGS_MAX);
             check.repetitions += 1;
             !check.waiting.is_empty()
         });
