@@ -52,6 +52,9 @@ struct Args {
     /// A program of Weft and the title of its column; may be repeated
     #[arg(long, value_name = "TITLE=PATH", value_parser = titled)]
     weft: Vec<(String, PathBuf)>,
+    /// Run this program of Weft instead on every second node, such as an earlier release
+    #[arg(long, value_name = "PATH", conflicts_with = "serf")]
+    mixed_with: Option<PathBuf>,
     /// Also measure the program `serf`
     #[arg(long)]
     serf: bool,
@@ -76,6 +79,7 @@ struct Args {
 #[derive(Serialize, Deserialize)]
 struct Run {
     system: System,
+    mixed_with: Option<PathBuf>,
     nodes: u8,
     workloads: Vec<Workload>,
     encrypted: bool,
@@ -109,6 +113,7 @@ async fn main() -> anyhow::Result<ExitCode> {
             let logs = args.logs.as_ref();
             let run = Run {
                 system: system.clone(),
+                mixed_with: args.mixed_with.clone(),
                 nodes,
                 workloads: workloads.clone(),
                 encrypted: args.encrypted,

@@ -121,7 +121,7 @@ struct MeasuredCluster {
     /// The running daemons, and the tasks that observe them.
     daemons: BTreeMap<Host, (NodeProcess, JoinSet<()>)>,
     seen: Observations,
-    /// One entry of each node.
+    /// Two entries of each node.
     entries: Vec<Item>,
     mesh: Mesh,
     /// When each node has probed each of its new tunnels once.
@@ -152,16 +152,23 @@ impl MeasuredCluster {
         let mark = self.mark().await?;
         let subnets = json!([{ "prefix": "10.64.0.0/16" }]);
         self.create_network(NETWORK, OVERLAY, subnets).await?;
+        let took = mark.at.elapsed().as_secs_f64();
+        print("create a network: until it is synced everywhere, s", took);
         self.finish("create a network", &mark).await?;
         for (host, (_, tasks)) in &mut self.daemons {
             tasks.spawn(system::follow_entries(*host, self.seen.clone()));
         }
-        let keys: Vec<String> = self.hosts.all().map(|host| format!("n{host}")).collect();
-        let writes = self.hosts.all().zip(&keys);
-        try_join_all(writes.map(|(host, key)| self.run.system.write(host, key))).await?;
-        self.entries = keys.into_iter().map(Item::Entry).collect();
-        self.until_whole(Instant::now()).await?;
-        self.calm().await
+        for (title, prefix) in [("all write for the first time", "n"), ("all write", "m")] {
+            self.calm().await?;
+            let mark = self.mark().await?;
+            let keys = Vec::from_iter(self.hosts.all().map(|host| format!("{prefix}{host}")));
+            let writes = self.hosts.all().zip(&keys);
+            try_join_all(writes.map(|(host, key)| self.run.system.write(host, key))).await?;
+            self.entries.extend(keys.into_iter().map(Item::Entry));
+            self.until_whole(mark.at).await?;
+            self.finish(title, &mark).await?;
+        }
+        Ok(())
     }
 
     async fn endpoints(&mut self) -> anyhow::Result<()> {
@@ -461,7 +468,9 @@ impl MeasuredCluster {
             let mut command = hosts::command(host).into_std();
             launcher::log_to(&mut command, &logs.join(format!("n{host}.log")))?;
             command.args(["sh", "-c", r#"read _; exec "$@""#, "sh"]);
-            self.run.system.add_daemon(&mut command, host, &self.token);
+            let other = self.run.mixed_with.clone().filter(|_| host % 2 == 0);
+            let system = other.map_or_else(|| self.run.system.clone(), System::Weft);
+            system.add_daemon(&mut command, host, &self.token);
             if !self.is_weft() {
                 command.stdout(Stdio::piped());
             }
