@@ -206,7 +206,7 @@ impl Controller {
         }
         let handle = &self.parts.handle;
         if !entries.is_empty() {
-            handle.attach(network).await?;
+            handle.attach_listed(network).await?;
         }
         for part in entries.chunks(RESTORED_AT_ONCE) {
             let mut part = part.to_vec();

@@ -7,7 +7,11 @@
 use std::time::Duration;
 
 use tokio::{task::spawn_blocking, time::sleep};
-use weft_core::{membership::MemberStatus, model::Boot, node::decode_member_list};
+use weft_core::{
+    membership::MemberStatus,
+    model::{Boot, nearest_first},
+    node::decode_member_list,
+};
 use weft_store::Store;
 use weft_transport::{Handle, RetryLog, Stopped, clock, streams::Dialer};
 
@@ -54,10 +58,9 @@ async fn known_boot(handle: &Handle, dialer: &Dialer) -> Result<Option<Boot>, St
             .iter()
             .position(|member| member.ours)
             .ok_or(Stopped)?;
-        // Nodes that start together ask different members.
-        members.rotate_left(own);
-        let own = members.remove(0);
+        let own = members.remove(own);
         members.retain(|member| member.state != MemberStatus::Left);
+        let members = nearest_first(own.node, members, |member| member.node);
         let Some(at) = turn.checked_rem(members.len()) else {
             break;
         };

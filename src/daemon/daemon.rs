@@ -231,8 +231,7 @@ impl Daemon {
         let (handle, _ended) = started?;
         let direct = handle.set_direct_up_to(gossip.direct_up_to()).await;
         direct.map_err(anyhow::Error::from)?;
-        let held = handle.hold_until_ready().await;
-        held.map_err(anyhow::Error::from)?;
+        handle.begin_start().await.map_err(anyhow::Error::from)?;
         let tcp = threads
             .streams
             .adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));

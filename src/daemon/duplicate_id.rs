@@ -9,10 +9,12 @@ use std::{
     fs, io,
     net::SocketAddr,
     path::{Path, PathBuf},
+    pin::pin,
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -20,7 +22,7 @@ use tokio::{
 use weft_api::http::types::{Code, Failure};
 use weft_controller::{Faults, ask_for_containers, is_removal_error};
 use weft_core::{
-    model::{Boot, NodeId},
+    model::{Boot, NodeId, nearest_first},
     node::decode_member_list,
 };
 use weft_transport::{
@@ -37,8 +39,11 @@ use super::{
 
 /// The file in the data directory that makes the next start wait too.
 const UNCHECKED_FILE: &str = "unchecked";
-/// Maximum number of members that are asked for this node's address.
+/// Number of members that are asked for this node's address first, and in all.
+const ASKED_FIRST: usize = 3;
 const ASKED_MAX: usize = 8;
+/// Time for an answer of the first members before the others are asked.
+const ASK_OTHERS_AFTER: Duration = Duration::from_millis(500);
 /// Interval at which a waiting node looks for a member.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
 
@@ -74,18 +79,9 @@ pub(super) async fn reject(
             .find(|member| member.identity.node == node)
             .map(|member| member.identity)
     };
-    // Nodes that start together ask different members.
-    let others = others.iter().filter(|(other, _)| *other != node);
-    let (lower, higher): (Vec<_>, Vec<_>) = others.partition(|(other, _)| *other < node);
-    let members: Vec<(NodeId, SocketAddr)> =
-        higher.into_iter().chain(lower).take(ASKED_MAX).collect();
-    let asked = members.iter().map(
-        async |&(other, addr)| match ask(dialer, other, addr).await {
-            Ok(reply) => Ok(Some(identity_in(&reply))),
-            Err(error) if is_removal_error(&error) => Err(removed()),
-            Err(_no_answer) => Ok(None),
-        },
-    );
+    let others = others.iter().copied().filter(|(other, _)| *other != node);
+    let mut members = nearest_first(node, others, |(other, _)| *other);
+    members.truncate(ASKED_MAX);
     // NAT may lead a former address to this daemon.
     let answer = async |addr| {
         let reply = ask(dialer, node, addr).await.ok()?;
@@ -94,10 +90,10 @@ pub(super) async fn reject(
     };
     let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_daemon(*addr);
     let at_former = join_all(advertised.former.filter(elsewhere).map(answer));
-    let (reported, at_former) = tokio::join!(join_all(asked.collect::<Vec<_>>()), at_former);
-    let reported: Vec<_> = reported.into_iter().collect::<Result<_, DaemonError>>()?;
-    let is_answered = reported.iter().any(Option::is_some);
-    let identities = reported.iter().flatten().flatten();
+    let (replies, at_former) = tokio::join!(ask_members(dialer, &members), at_former);
+    let replies = replies?;
+    let is_answered = !replies.is_empty();
+    let identities = replies.iter().filter_map(|reply| identity_in(reply));
     let boot = identities.clone().map(|identity| identity.boot).max();
     let reported: BTreeSet<SocketAddr> = identities.map(|identity| identity.addr).collect();
     let is_foreign = |addr: &SocketAddr| elsewhere(addr) && !is_own(addr.ip());
@@ -120,6 +116,35 @@ pub(super) async fn reject(
         "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty --data-dir"
     );
     Err(Failure::new(Code::NameTaken, message).into())
+}
+
+/// Returns the member lists of the first members. If none of them answers soon, it also asks the others.
+async fn ask_members(
+    dialer: &Dialer,
+    members: &[(NodeId, SocketAddr)],
+) -> Result<Vec<Bytes>, DaemonError> {
+    let (first, others) = members.split_at(members.len().min(ASKED_FIRST));
+    let ask = |&(member, addr): &(NodeId, SocketAddr)| ask(dialer, member, addr);
+    let mut pending: FuturesUnordered<_> = first.iter().map(ask).collect();
+    let mut others = Some(others);
+    let mut late = pin!(sleep(ASK_OTHERS_AFTER));
+    let mut replies = Vec::new();
+    loop {
+        let reply = tokio::select! {
+            reply = pending.next() => reply,
+            () = &mut late, if others.is_some() => None,
+        };
+        match reply {
+            Some(Ok(reply)) => replies.push(reply),
+            Some(Err(error)) if is_removal_error(&error) => return Err(removed()),
+            Some(Err(_no_answer)) => {}
+            None => match others.take() {
+                Some(others) if replies.is_empty() => pending.extend(others.iter().map(ask)),
+                Some(_) => {}
+                None => return Ok(replies),
+            },
+        }
+    }
 }
 
 /// Returns an error if the containers of this node answer at the address that it has `left`.

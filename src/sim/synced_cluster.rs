@@ -55,7 +55,24 @@ impl SyncedCluster {
     /// Start and join are not simulated, so that clusters of thousands of machines can be created.
     pub fn world<O: Observer>(&self, seed: u64, observer: O) -> Simulation<O> {
         let settings = self.settings.clone();
+        self.fill(Simulation::unstarted(
+            seed,
+            self.machines,
+            observer,
+            settings,
+        ))
+    }
+
+    /// As [`Self::world`], with [`Simulation::list_networks`].
+    #[doc(hidden)]
+    pub fn world_with_listed_networks<O: Observer>(&self, seed: u64, observer: O) -> Simulation<O> {
+        let settings = self.settings.clone();
         let mut world = Simulation::unstarted(seed, self.machines, observer, settings);
+        world.list_networks();
+        self.fill(world)
+    }
+
+    fn fill<O: Observer>(&self, mut world: Simulation<O>) -> Simulation<O> {
         world.start_all(self.network);
         for entry in 0..self.entries {
             let at = entry % self.machines;

@@ -16,8 +16,8 @@ use super::{
 };
 use weft_core::{
     membership::{Identity, MemberStatus, MemberUpdate},
-    model::{Boot, ClusterId, Generation, Instant, NodeId, Now, UnixMillis},
-    netdb::{CallId, PutMode, StreamCall},
+    model::{Boot, ClusterId, Generation, Instant, NetworkId, NodeId, Now, UnixMillis},
+    netdb::{CallId, PutMode, StreamCall, WriteError},
     node::{Node, NodeConfig, NodeEvent},
     wire::{
         keyring::{ClusterKey, KeyId, Keyring},
@@ -96,6 +96,8 @@ pub struct Simulation<O = NoObserver> {
     cluster: ClusterId,
     /// See [`Self::set_direct_up_to`].
     direct_up_to: Option<usize>,
+    /// See [`Self::list_networks`].
+    pub(super) lists_networks: bool,
     /// `None` while processor time is free.
     pub(super) processor: Option<SharedProcessor>,
     /// See [`Self::enable_nat`].
@@ -148,6 +150,7 @@ impl<O: Observer> Simulation<O> {
             keyring,
             cluster,
             direct_up_to: None,
+            lists_networks: false,
             processor: None,
             nat: None,
         }
@@ -211,7 +214,8 @@ impl<O: Observer> Simulation<O> {
         self.observer.started(at, &node);
         let disk = self.machines[at].disk.clone();
         for network in disk.attached {
-            node.attach(now, network).expect("a new node can attach");
+            let attached = self.attach_function(at)(&mut node, now, network);
+            attached.expect("a new node can attach");
         }
         for (address, value) in disk.entries {
             let (network, table, key) = &address;
@@ -252,7 +256,37 @@ impl<O: Observer> Simulation<O> {
         if let Some(members) = self.direct_up_to {
             node.set_direct_up_to(members);
         }
+        if self.carries_listed(at) {
+            node.carry_listed_networks();
+        }
         node
+    }
+
+    /// Treats all networks as listed, so that nodes attach implicitly, as daemons do. Call it before the first start.
+    ///
+    /// With [`SimulationSettings::mixed_versions`], one in eight starts is that of a release which knows only explicit attachments.
+    #[doc(hidden)]
+    pub fn list_networks(&mut self) {
+        self.lists_networks = true;
+    }
+
+    /// Returns whether the program of a machine attaches implicitly.
+    #[doc(hidden)]
+    pub fn carries_listed(&self, at: usize) -> bool {
+        let start = at + self.machines[at].disk.boot.0 as usize;
+        self.lists_networks && !(self.settings.mixed_versions && start.is_multiple_of(8))
+    }
+
+    /// Returns how the program of a machine attaches to a network.
+    pub(super) fn attach_function(
+        &self,
+        at: usize,
+    ) -> fn(&mut Node, Now, NetworkId) -> Result<(), WriteError> {
+        if self.carries_listed(at) {
+            Node::attach_listed
+        } else {
+            Node::attach
+        }
     }
 
     /// Applies [`Node::set_direct_up_to`] to all programs, also to those that start later.

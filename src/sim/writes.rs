@@ -13,8 +13,9 @@ impl<O: Observer> Simulation<O> {
         if !self.accepts_writes(at) {
             return;
         }
+        let attach = self.attach_function(at);
         if self
-            .with(at, |node, now| node.attach(now, network))
+            .with(at, |node, now| attach(node, now, network))
             .is_some_and(|attached| attached.is_ok())
         {
             self.machines[at].disk.attached.insert(network);

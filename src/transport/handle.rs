@@ -283,6 +283,15 @@ impl Handle {
             .await??)
     }
 
+    /// See [`Node::attach_listed`].
+    #[doc(hidden)]
+    pub async fn attach_listed(&self, network: NetworkId) -> Result<(), PutError> {
+        let attach = move |node: &mut Node, now| node.attach_listed(now, network);
+        Ok(self
+            .submit(LoopCommand::UpdateAttachments, attach)
+            .await??)
+    }
+
     /// Detaches this node from a network.
     pub async fn detach(&self, network: NetworkId) -> Result<(), PutError> {
         Ok(self
@@ -401,6 +410,22 @@ impl Handle {
     /// See [`NetDb::hold_until_ready`](crate::core::netdb::NetDb::hold_until_ready).
     pub async fn hold_until_ready(&self) -> Result<(), Stopped> {
         self.ask(|node, now| node.hold_until_ready(now)).await
+    }
+
+    /// Prepares the node of a controller, which carries all listed networks and publishes its start as one batch.
+    #[doc(hidden)]
+    pub async fn begin_start(&self) -> Result<(), Stopped> {
+        self.ask(|node, _| {
+            node.carry_listed_networks();
+            node.hold_without_limit();
+        })
+        .await
+    }
+
+    /// See [`Node::end_hold`].
+    #[doc(hidden)]
+    pub async fn end_hold(&self) -> Result<(), Stopped> {
+        self.ask(Node::end_hold).await
     }
 
     /// Reports that all entries from before the restart have been written again.

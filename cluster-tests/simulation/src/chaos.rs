@@ -39,6 +39,8 @@ pub struct Chaos {
     pub schedule: Schedule,
     /// The routers and missing links, if the nodes may use tunnels.
     pub topology: Option<NatTopology>,
+    /// Whether nodes attach implicitly.
+    pub lists_networks: bool,
 }
 
 /// Event counts of a run, so that a test can assert that each event occurred.
@@ -107,6 +109,7 @@ impl Chaos {
             schedule: schedule::draw(seed, size, &faults),
             faults,
             topology: None,
+            lists_networks: false,
         }
     }
 
@@ -115,6 +118,13 @@ impl Chaos {
         let topology = nat::draw_connected_topology(self.seed, self.size.machines);
         nat::add_faults(&mut self.schedule, self.seed, self.size.machines, &topology);
         self.topology = Some(topology);
+        self
+    }
+
+    /// Returns the same run with listed networks. Each node attaches to all of them, some only in the recovery phase, and none detaches.
+    pub fn with_listed_networks(mut self) -> Self {
+        (self.schedule).retain(|(_, action)| !matches!(action, Action::Detach(..)));
+        self.lists_networks = true;
         self
     }
 
@@ -132,6 +142,9 @@ impl Chaos {
         let checkers = Checkers::default();
         let settings = self.settings.clone();
         let mut world = Simulation::unstarted(self.seed, self.size.machines, checkers, settings);
+        if self.lists_networks {
+            world.list_networks();
+        }
         if let Some(topology) = &self.topology {
             world.enable_nat(topology.clone());
             world.observer.connections.allow_for_tunnels();
@@ -141,6 +154,11 @@ impl Chaos {
         }
         let mut run = Run {
             world,
+            listed: if self.lists_networks {
+                self.size.networks
+            } else {
+                0
+            },
             left: BTreeSet::new(),
             seen: EventCounts::default(),
         };
@@ -178,6 +196,8 @@ fn settings(rng: &mut StdRng) -> SimulationSettings {
 /// The state of a run.
 pub(super) struct Run {
     pub(super) world: Simulation,
+    /// Number of listed networks.
+    listed: u32,
     /// Machines whose node has left the cluster and was not stopped since.
     left: BTreeSet<usize>,
     pub(super) seen: EventCounts,
@@ -346,6 +366,9 @@ impl Run {
             self.world.free_disk(at);
             self.start(at);
             self.world.update_keys(at);
+            for network in 1..=self.listed {
+                self.attach(at, NetworkId(network));
+            }
             self.record_fault(&Action::DistributeKeys(at));
         }
         nat::add_unknown_nodes(&mut self.world);

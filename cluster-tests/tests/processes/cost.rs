@@ -1,14 +1,14 @@
-//! The work for a new endpoint must not grow with the number of endpoints. Counts operations instead of time, which depends on the
-//! machine.
+//! The work for a new endpoint, a new network or a start must not grow with unrelated things. Counts operations instead of time, which
+//! depends on the machine.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use anyhow::Context;
-use cluster_tests::cluster::{Cluster, Strace, SystemCalls, Underlay};
+use cluster_tests::cluster::{Cluster, Release, Strace, SystemCalls, Underlay};
 use tokio::time::sleep;
 use weft::core::model::EndpointId;
 
-use crate::WEFT;
+use crate::{WEFT, tables::succeed};
 
 /// Number of endpoints of the small network.
 const FEW: usize = 10;
@@ -32,6 +32,58 @@ async fn before_release_system_calls_are_the_same_with_ten_thousand_endpoints() 
 {
     // Only the receiver. The creating node has ten times the endpoints of a full bridge, more than its data file caches.
     compare([FEW, 10_000], &[1]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_networks_cost_at_most_two_signature_checks_for_each_node() -> anyhow::Result<()> {
+    const NODES: usize = 5;
+    const NETWORKS: usize = 8;
+    let cluster = Cluster::start(WEFT, NODES).await?;
+    create_synced_network(&cluster, "first").await?;
+    let before = sum(&cluster, "signature_checks_total").await?;
+
+    for number in 0..NETWORKS {
+        create_synced_network(&cluster, &format!("empty{number}")).await?;
+    }
+
+    let checks = sum(&cluster, "signature_checks_total").await? - before;
+    assert!(checks <= (2 * NODES * NETWORKS) as u64, "{checks}");
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of the previous release"]
+async fn rolled_back_node_reaches_the_nodes_without_entries() -> anyhow::Result<()> {
+    let previous = Release::PREVIOUS.program()?;
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    create_synced_network(&cluster, "app").await?;
+
+    cluster[2].restart_with(Path::new(&previous)).await?;
+    cluster.until_members(3).await?;
+    succeed(&cluster[2], "network inspect app --wait").await?;
+    succeed(&cluster[2], "table put app t key old --wait").await?;
+
+    for at in [0, 1] {
+        assert_eq!(cluster[at].client().entries("app", "t").await?.len(), 1);
+    }
+    cluster.end().await
+}
+
+async fn create_synced_network(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    cluster.create_network(0, name).await?;
+    for at in cluster.running() {
+        succeed(&cluster[at], &format!("network inspect {name} --wait")).await?;
+    }
+    Ok(())
+}
+
+/// Returns the sum of a counter over all nodes.
+async fn sum(cluster: &Cluster, counter: &str) -> anyhow::Result<u64> {
+    let mut sum = 0;
+    for at in cluster.running() {
+        sum += cluster[at].client().status().await?.counters[counter];
+    }
+    Ok(sum)
 }
 
 /// Compares the cost on these nodes: 0 creates the endpoints, 1 receives them.

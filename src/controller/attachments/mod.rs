@@ -278,7 +278,7 @@ impl NetworkAttachments {
         is_update: bool,
     ) -> Result<ReadyDriver, ControllerError> {
         self.bind(network).await?;
-        self.handle.attach(network.id).await?;
+        self.handle.attach_listed(network.id).await?;
         self.features.set_up(network).await?;
         let driver = self
             .registry

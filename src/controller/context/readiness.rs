@@ -159,6 +159,14 @@ impl TableReadiness {
         Ok(self.started.elapsed() < WAIT_MAX && !self.handle.is_complete(network).await?)
     }
 
+    /// Called after a write of a user, which must not wait for the end of a long start.
+    pub(crate) async fn send_early_write(&self) -> Result<(), Stopped> {
+        if !self.is_restored() {
+            self.handle.end_hold().await?;
+        }
+        Ok(())
+    }
+
     fn is_restored(&self) -> bool {
         self.is_restored.load(Ordering::Acquire)
     }

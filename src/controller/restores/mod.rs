@@ -19,16 +19,19 @@ use weft_core::{
     allocator::{ReceivedLog, StateComparison},
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberStatus,
-    model::{Hlc, LeaderRecord, NodeId},
+    model::{Hlc, LeaderRecord, NodeId, nearest_first},
     tables::{CAPABILITIES, CLAIMS, LEADER},
 };
 use weft_raft::Raft;
-use weft_transport::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls};
+use weft_transport::{
+    Backoff, Handle, RowEvent, Stopped, clock,
+    streams::{StreamError, Tls},
+};
 
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher,
     NetworkAttachments, TrustServices,
-    cluster::requests::MemberRequest,
+    cluster::{AskError, requests::MemberRequest},
     context::{faults::FaultReporter, local_store::LocalStore},
     feature::NetworkFeatures,
     members::versions::actions_version,
@@ -41,7 +44,11 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const REPORT_WITHIN: Duration = Duration::from_secs(15);
 /// Number of members that a starting node asks for the leader's answer, and the delay between these requests.
 const ASKED_MAX: usize = 8;
-const ASK_EVERY: Duration = Duration::from_millis(150);
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Number of members that know no leader at which an attempt ends.
+const UNKNOWN_MAX: usize = 2;
+/// Number of attempts that go to the nearest members. Later ones go to random members, which may be in another part of the cluster.
+const NEAR_ATTEMPTS: usize = 6;
 /// How long this node waits for the committed state.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// The version of actions of the first release that answers a comparison.
@@ -184,9 +191,11 @@ impl Restores {
             self.handle.watch_table(CLAIMS),
         );
         let (mut backoff, mut is_report_due) = (Backoff::new(RETRY), false);
-        let mut term = None;
+        let (mut term, mut attempt) = (None, 0);
         loop {
-            let is_settled = match Box::pin(self.compare(&mut is_report_due)).await {
+            let compared = Box::pin(self.compare(attempt, &mut is_report_due)).await;
+            attempt += 1;
+            let is_settled = match compared {
                 Ok(is_settled) => is_settled,
                 Err(ControllerError::Stopped) => return Err(Stopped),
                 Err(error) if !is_report_due => {
@@ -219,8 +228,12 @@ impl Restores {
     }
 
     /// Returns whether the state is complete. `is_report_due` stays set until all steps of a report have succeeded.
-    async fn compare(&self, is_report_due: &mut bool) -> Result<bool, ControllerError> {
-        let result = self.ask().await?;
+    async fn compare(
+        &self,
+        attempt: usize,
+        is_report_due: &mut bool,
+    ) -> Result<bool, ControllerError> {
+        let result = self.ask(attempt).await?;
         if result == Some(StateComparison::RolledBack) {
             self.progress.send_replace(ComparisonProgress::Reporting);
             self.addresses.distrust_leases().await;
@@ -281,7 +294,7 @@ impl Restores {
     }
 
     /// Asks the leader, or members that may know it: this node may have just started, or have other datagram keys than the leader.
-    async fn ask(&self) -> Result<Option<StateComparison>, ControllerError> {
+    async fn ask(&self, attempt: usize) -> Result<Option<StateComparison>, ControllerError> {
         let (node, received) = (self.context.node(), self.received().await?);
         let peers = match self.raft.leader() {
             Some(leader) if leader == node => return Ok(self.answer(node, received).await),
@@ -292,35 +305,49 @@ impl Restores {
                     .map(|addr| (leader, addr)),
             ),
             None if received.position == 0 || self.raft.status().voters == [node] => Vec::new(),
-            None => self.random_members().await?,
+            None => self.members_to_ask(attempt).await?,
         };
         let request = &MemberRequest::Compare(node, received);
         let answers = (0..).zip(peers).map(|(turn, peer)| async move {
             sleep(ASK_EVERY * turn).await;
-            if let Some(answer) = self.trust.client.ask_voter(peer, request).await {
-                return Some(answer);
+            let answer = self.trust.client.try_ask_voter(peer, request).await;
+            if !matches!(answer, Err(AskError::Call(StreamError::WrongNode { .. }))) {
+                return answer.ok();
             }
             // A restored node has a new id, and usually the address of the lost one.
-            let (known, addr) = peer;
+            let (_, addr) = peer;
             let there = self.tls.node_at(addr, ANSWER_WITHIN).await.ok();
-            let there = there.filter(|there| ![known, node].contains(there))?;
-            self.trust.client.ask_voter((there, addr), request).await
+            let there = there.filter(|there| *there != node)?;
+            Some(self.trust.client.ask_voter((there, addr), request).await)
         });
         let mut answers: FuturesUnordered<_> = answers.collect();
-        while let Some(answer) = answers.next().await {
-            if answer.is_some() {
-                return Ok(answer);
+        let mut unknown = 0;
+        while unknown < UNKNOWN_MAX
+            && let Some(answer) = answers.next().await
+        {
+            match answer {
+                Some(Some(answer)) => return Ok(Some(answer)),
+                Some(None) => unknown += 1,
+                None => {}
             }
         }
         Ok(None)
     }
 
     /// Returns several members for the first attempt, because some may be gone, and later one.
-    async fn random_members(&self) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
+    async fn members_to_ask(&self, attempt: usize) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
         let mut members = self.handle.members().await?;
         members.retain(|member| !member.ours && member.state != MemberStatus::Left);
-        members.shuffle(&mut clock::entropy());
         let is_first = *self.progress.borrow() == ComparisonProgress::Asking;
+        if is_first || attempt < NEAR_ATTEMPTS {
+            members = nearest_first(self.context.node(), members, |member| member.node);
+            if !is_first {
+                members.truncate(UNKNOWN_MAX);
+            }
+        }
+        if !is_first {
+            members.shuffle(&mut clock::entropy());
+        }
         let chosen = members.iter().take(if is_first { ASKED_MAX } else { 1 });
         Ok(chosen.map(|member| (member.node, member.addr)).collect())
     }

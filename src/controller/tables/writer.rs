@@ -194,6 +194,7 @@ impl TableWriter {
         if let Some(last) = group.last().filter(|_| !writes.is_empty()) {
             room?;
             self.apply(last.network.clone(), writes).await?;
+            self.context.readiness().send_early_write().await?;
         }
         Ok(results)
     }

@@ -177,17 +177,27 @@ impl TrustClient {
     /// Sends a request for a voter to the node at an address, or to the leader that it names.
     pub(crate) async fn ask_voter<T: Decode<()>>(
         &self,
-        mut peer: (NodeId, SocketAddr),
+        peer: (NodeId, SocketAddr),
         request: &MemberRequest,
     ) -> Option<T> {
-        for _hop in 0..2 {
-            match self.ask(peer, request).await.ok()? {
-                VoterReply::Has(known) => return Some(known),
-                VoterReply::Ask(node, address) => peer = (node, address),
-                VoterReply::Unknown => return None,
-            }
+        self.try_ask_voter(peer, request).await.ok().flatten()
+    }
+
+    /// As [`Self::ask_voter`]. Returns an error if the first node has not answered.
+    pub(crate) async fn try_ask_voter<T: Decode<()>>(
+        &self,
+        peer: (NodeId, SocketAddr),
+        request: &MemberRequest,
+    ) -> Result<Option<T>, AskError> {
+        let mut reply = self.ask(peer, request).await?;
+        if let VoterReply::Ask(node, address) = reply {
+            let of_leader = self.ask((node, address), request).await;
+            reply = of_leader.unwrap_or(VoterReply::Unknown);
         }
-        None
+        Ok(match reply {
+            VoterReply::Has(known) => Some(known),
+            VoterReply::Ask(..) | VoterReply::Unknown => None,
+        })
     }
 
     pub(super) async fn own_identity(&self) -> Result<NodeIdentity, ControllerError> {

@@ -39,6 +39,8 @@ pub use service::{
     ContainerLabels, HostRecord, PORTS_MAX, Port, PortError, PortMapping, PortProtocol,
     ReadinessRecord, ServiceRecord, ServiceSpec,
 };
+#[doc(hidden)]
+pub use stable_hash::nearest_first;
 pub(crate) use stable_hash::{mix, place};
 pub use time::{Hlc, Instant, Now, UnixMillis};
 

@@ -15,3 +15,24 @@ pub(crate) fn mix(mut bits: u64) -> u64 {
 pub(crate) fn place(network: NetworkId, node: NodeId) -> (u64, NodeId) {
     (mix(u64::from(network.0) ^ mix(node.0)), node)
 }
+
+/// Sorts other nodes by their distance from `me` on the ring of the cluster scope, alternately after and before it.
+///
+/// A starting node asks its members in this order, so that all its requests share a few connections.
+#[doc(hidden)]
+pub fn nearest_first<T>(
+    me: NodeId,
+    others: impl IntoIterator<Item = T>,
+    id: impl Fn(&T) -> NodeId,
+) -> Vec<T> {
+    let position = |node| place(NetworkId::CLUSTER, node).0;
+    let mut ring = Vec::from_iter(others);
+    ring.sort_by_cached_key(|other| position(id(other)).wrapping_sub(position(me)));
+    let mut ring = ring.into_iter();
+    let mut sorted = Vec::with_capacity(ring.len());
+    while let Some(after) = ring.next() {
+        sorted.push(after);
+        sorted.extend(ring.next_back());
+    }
+    sorted
+}

@@ -12,7 +12,8 @@
 //! | `sync` | finds and fetches lost log entries: digests, initial sync, anti-entropy |
 //! | `barrier` | waits until every member has a write |
 //!
-//! [`NetDb`] routes between them: `write.rs` handles this node's own writes, `receive.rs` the messages of other nodes.
+//! [`NetDb`] routes between them: `attach.rs` and `write.rs` handle this node's own attachments and writes, `receive.rs` the messages of
+//! other nodes.
 //!
 //! Terms: a *generation* is one start of the owner's process, an *attach epoch* one attachment of the owner to the
 //! network. The *cluster scope* is the network that every node carries; it contains the attachments, the certificates
@@ -47,7 +48,7 @@
 //! Sources: state-based CRDTs (Shapiro et al., 2011), dotted version sets (Preguiça et al., 2012), bimodal multicast
 //! (Birman et al., 1999).
 
-mod attach_keys;
+mod attach;
 mod barrier;
 mod change;
 mod config;
@@ -203,6 +204,8 @@ pub struct NetDb {
     barriers: Barriers,
     /// The writes that a member needs before it drops the entries of this node's former generation.
     ready_writes: Vec<WriteId>,
+    /// The networks to which this node is attached without an entry.
+    implicit: BTreeSet<NetworkId>,
     is_follower: bool,
     deliveries: Option<DeliveryLog>,
 }
@@ -227,6 +230,7 @@ impl NetDb {
             gaps: Gaps::default(),
             barriers: Barriers::default(),
             ready_writes: Vec::new(),
+            implicit: BTreeSet::new(),
             is_follower: false,
             deliveries: None,
             config,
@@ -302,17 +306,20 @@ impl NetDb {
         self.sync.initial_syncs()
     }
 
-    /// Returns whether a sync or a digest of a peer has confirmed the entries of a network, or no peer carries it.
+    /// Returns whether a sync or a digest of a peer has confirmed the entries of a network, or no peer can have any.
     pub(crate) fn is_compared(&self, network: NetworkId) -> bool {
-        self.sync.is_compared(network)
-            || self
-                .attached(network)
-                .all(|node| node == self.store.our_id())
+        self.sync.is_compared(network) || !self.store.owners().has_other_writer(network)
     }
 
     /// Returns the live nodes attached to a network, including this node.
     pub fn attached(&self, network: NetworkId) -> impl Iterator<Item = NodeId> {
         self.store.owners().attached(network)
+    }
+
+    /// Returns those of the attached nodes that can have entries in a network.
+    #[doc(hidden)]
+    pub fn writers(&self, network: NetworkId) -> impl Iterator<Item = NodeId> {
+        self.store.owners().writers(network)
     }
 
     /// Returns the number of stored entries and tombstones of all owners.
@@ -584,6 +591,7 @@ impl NetDb {
         let result = sync.handle_reply(&mut parts, now, id, reply);
         self.record_delivery(known, |_| Delivery::AntiEntropy);
         self.forward_new_entries(now.instant, true);
+        self.attach_for_older_members(now);
         result
     }
 

@@ -55,6 +55,7 @@ impl NetDb {
             _ => Err(RejectReason::Malformed),
         };
         self.push_new_entries(now.instant);
+        self.attach_for_older_members(now);
         result.inspect_err(|reason| self.store.rejections.count(*reason))
     }
 

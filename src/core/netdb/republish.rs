@@ -3,7 +3,7 @@
 //! Release 0.1.0 rejects such entries until the time that they show, together with the log that contains them. Without a node of that
 //! release, an entry keeps its timestamp: a new one could change which entry of a key wins.
 
-use super::{ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, attach_keys::attached_network};
+use super::{ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, attach::attached_network};
 use crate::model::{NetworkId, Now};
 
 impl NetDb {
@@ -72,8 +72,7 @@ impl NetDb {
         };
         let wall = self.store.clock.corrected(now.wall);
         let entries = self.store.entries(&former);
-        let made = self.write_attachment(now, network)?;
-        let log = self.store.attach_again(network, made);
+        let log = self.write_attachment(now, network)?;
         for entry in entries.iter().filter(|entry| entry.value.is_some()) {
             let value = entry.value.as_ref();
             if entry.written.is_too_far_ahead(wall) {

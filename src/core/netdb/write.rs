@@ -1,5 +1,4 @@
-//! This node's own writes: put, delete, attach, detach and ready; and the cluster log, which every voter writes
-//! identically.
+//! This node's own writes: put, delete and ready; and the cluster log, which every voter writes identically.
 
 use std::time::Duration;
 
@@ -7,8 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, WriteId,
-    attach_keys::attach_key,
+    LogId, NetDb, READY_TABLE, WriteError, WriteId,
     logs::{HashedEntry, IDENTITY_TABLE, LogUpdate},
     message::LogEntry,
 };
@@ -88,7 +86,7 @@ impl NetDb {
         network: NetworkId,
         keys: &[(TableName, Key)],
     ) -> Result<(), WriteError> {
-        let own = self.store.replica(network).zip(self.store.our_log(network));
+        let own = self.store.replica(network).zip(self.own_log(network));
         let (replica, log) = own.ok_or(WriteError::NotAttached(network))?;
         replica
             .has_room_for_all(&log, keys)
@@ -105,10 +103,7 @@ impl NetDb {
         written: Hlc,
     ) -> Result<WriteId, WriteError> {
         let (network, table, key) = address;
-        let log = self
-            .store
-            .our_log(network)
-            .ok_or(WriteError::NotAttached(network))?;
+        let log = self.open_own_log(now, network)?;
         self.begin_log(now, log)?;
         self.append_entry_at(now, log, table, key, Some(value), written)
     }
@@ -120,10 +115,7 @@ impl NetDb {
         address: (NetworkId, &TableName, &Key),
     ) -> Result<WriteId, WriteError> {
         let (network, table, key) = address;
-        let log = self
-            .store
-            .our_log(network)
-            .ok_or(WriteError::NotAttached(network))?;
+        let log = (self.own_log(network)).ok_or(WriteError::NotAttached(network))?;
         let replica = self.store.replica(network);
         let replica = replica.ok_or(WriteError::NotAttached(network))?;
         if !replica.has_entry(&log, table.as_str(), key.as_bytes()) {
@@ -137,10 +129,7 @@ impl NetDb {
 
     /// Returns this node's newest write in a network, for a barrier. Its number is 0 if there is none.
     pub fn written(&self, network: NetworkId) -> Result<WriteId, WriteError> {
-        let log = self
-            .store
-            .our_log(network)
-            .ok_or(WriteError::NotAttached(network))?;
+        let log = (self.own_log(network)).ok_or(WriteError::NotAttached(network))?;
         Ok(self.store.newest_write(log))
     }
 
@@ -148,17 +137,16 @@ impl NetDb {
     /// certificate again.
     pub fn renew_trust(&mut self, now: Now) -> Result<(), WriteError> {
         self.store.verifier().forget_keys();
+        self.begin_log(now, self.store.our_scope())?;
         self.publish_identity(now)
     }
 
     /// Publishes this node's certificate, unless that is already visible.
     fn publish_identity(&mut self, now: Now) -> Result<(), WriteError> {
-        let (Some(identity), Some(scope)) = (
-            self.store.verifier().identity(),
-            self.store.our_log(NetworkId::CLUSTER),
-        ) else {
+        let Some(identity) = self.store.verifier().identity() else {
             return Ok(());
         };
+        let scope = self.store.our_scope();
         let table = TableName::new(IDENTITY_TABLE)?;
         let key = Key::new(self.store.our_id().0.to_be_bytes())?;
         let value = Value::new(&identity)?;
@@ -169,7 +157,7 @@ impl NetDb {
         Ok(())
     }
 
-    fn write(
+    pub(super) fn write(
         &mut self,
         now: Now,
         log: LogId,
@@ -181,10 +169,11 @@ impl NetDb {
         self.append_entry(now, log, table, key, value)
     }
 
-    /// Makes this node's certificate the first entry of its log in the cluster scope.
+    /// Writes the entries that each signed head of this node's log in the cluster scope must cover. The certificate is the first one.
     fn begin_log(&mut self, now: Now, log: LogId) -> Result<(), WriteError> {
         if log.network == NetworkId::CLUSTER && self.store.position(&log).0 == 0 {
             self.publish_identity(now)?;
+            self.publish_listed(now)?;
         }
         Ok(())
     }
@@ -215,63 +204,19 @@ impl NetDb {
         Ok(write)
     }
 
-    /// Attaches this node to a network, so that it carries the network's entries. Attaching twice is no error.
-    pub fn attach(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
-        if self.store.our_log(network).is_some() {
-            return Ok(());
-        }
-        let version = self.write_attachment(now, network)?;
-        self.store.attach(network, version);
-        let (sync, mut parts) = self.sync_parts();
-        sync.sync_with_neighbours(&mut parts, now.instant, network);
-        Ok(())
-    }
-
-    /// Writes the log entry that attaches this node to a network.
-    pub(super) fn write_attachment(
-        &mut self,
-        now: Now,
-        network: NetworkId,
-    ) -> Result<WriteId, WriteError> {
-        let scope = self
-            .store
-            .our_log(NetworkId::CLUSTER)
-            .expect("every node carries the cluster scope");
-        let key = attach_key(network, self.store.our_id());
-        self.write(now, scope, &attach_table(), &key, Some(&Value::new([])?))
-    }
-
-    /// Detaches this node from a network. All nodes remove its entries, and this node removes the entries of others.
-    pub fn detach(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
-        self.deliveries.take_if(|log| log.network() == network);
-        if network == NetworkId::CLUSTER || self.store.our_log(network).is_none() {
-            return Err(WriteError::NotAttached(network));
-        }
-        let scope = self
-            .store
-            .our_log(NetworkId::CLUSTER)
-            .expect("every node carries the cluster scope");
-        let version = self.write(
-            now,
-            scope,
-            &attach_table(),
-            &attach_key(network, self.store.our_id()),
-            None,
-        )?;
-        self.store.detach(network, version);
-        self.sync.forget_network(network);
-        self.barriers.finish(self.store.owners(), now.instant);
-        Ok(())
-    }
-
     /// Keeps the writes of this node from the others until [`Self::ready`] or a barrier, for five seconds at most. Each of them then
     /// verifies one signature per log for all that this node writes at its start.
     pub fn hold_until_ready(&mut self, now: Instant) {
-        self.store.hold_own_entries(now + HOLD_MAX);
+        self.store.hold_own_entries(Some(now + HOLD_MAX));
+    }
+
+    /// As [`Self::hold_until_ready`], however long the start takes.
+    pub(crate) fn hold_without_limit(&mut self) {
+        self.store.hold_own_entries(None);
     }
 
     /// Sends the writes that [`Self::hold_until_ready`] has kept.
-    pub(super) fn release_own_entries(&mut self, now: Instant) {
+    pub(crate) fn release_own_entries(&mut self, now: Instant) {
         self.store.release_own_entries();
         self.push_new_entries(now);
     }
@@ -279,14 +224,11 @@ impl NetDb {
     /// Announces that this generation has written all current entries again. Other nodes then remove the remaining
     /// entries of the former generation.
     pub fn ready(&mut self, now: Now) -> Result<(), WriteError> {
-        let scope = self
-            .store
-            .our_log(NetworkId::CLUSTER)
-            .expect("every node carries the cluster scope");
+        let scope = self.store.our_scope();
         let networks = self.store.networks().into_iter();
         let mut writes: Vec<WriteId> = networks
             .filter(|network| *network != NetworkId::CLUSTER)
-            .filter_map(|network| self.written(network).ok())
+            .filter_map(|network| Some(self.store.newest_write(self.store.our_log(network)?)))
             .collect();
         let heads: Vec<(NetworkId, u64, u64)> = writes
             .iter()
@@ -359,7 +301,3 @@ pub(super) const CLUSTER_LOG: LogId = LogId {
     generation: Generation(0),
     epoch: 0,
 };
-
-fn attach_table() -> TableName {
-    TableName::new(ATTACH_TABLE).expect("the constant is within the limits")
-}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{MEMBERS, Node, NodeStreamError};
 use crate::{
     membership::MemberUpdate,
-    model::{Instant, Mutation, NodeId, Now},
+    model::{Instant, Mutation, NodeId, Now, nearest_first},
     netdb::{CallId, StreamCall},
     wire::codec,
 };
@@ -17,8 +17,6 @@ const LIST_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum number of lists. If a thousand nodes join at once, one in a few hundred nodes would miss a member after
 /// two lists, and learn of it from a random probe about a second later.
 const LISTS_MIN: u64 = 3;
-/// Multiplier that distributes ids evenly: 2^64 divided by the golden ratio.
-const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The requests for complete member lists.
 #[derive(Debug)]
@@ -90,18 +88,18 @@ impl Node {
         })
     }
 
-    /// Requests the member list from one live member after another until one answers. The first one depends on the
-    /// node id, so that nodes which start together ask different members.
+    /// Requests the member list from the nearest live members in turn, and from one further after each missing answer.
     pub(super) fn request_member_list(&mut self, now: Instant) {
         let mutated = self.membership.config().mutated;
         if mutated.has(Mutation::SkipListRequest) {
             self.member_lists.next = None;
             return;
         }
-        let alive: Vec<NodeId> = self.membership.alive().collect();
-        let ours = self.membership.as_member().identity.node.0;
-        let drawn = ours.wrapping_mul(HASH_MULTIPLIER) >> 32;
-        let pick = (drawn + self.member_lists.sent) % alive.len().max(1) as u64;
+        let ours = self.membership.as_member().identity.node;
+        let alive = nearest_first(ours, self.membership.alive(), |node| *node);
+        let MemberListRequests { sent, received, .. } = self.member_lists;
+        let pick =
+            (sent.saturating_sub(received) + received % LISTS_MIN) % alive.len().max(1) as u64;
         if let Some(&to) = usize::try_from(pick).ok().and_then(|pick| alive.get(pick)) {
             self.member_lists.sent += 1;
             self.calls.push_back(StreamCall {

@@ -574,6 +574,21 @@ impl Node {
         attached
     }
 
+    /// States that this node calls [`Self::attach_listed`] for each network of the cluster log. Call it before any write.
+    #[doc(hidden)]
+    pub fn carry_listed_networks(&mut self) {
+        self.netdb.carry_listed_networks();
+    }
+
+    /// As [`Self::attach`], for a network of the cluster log. It writes no entry if all members carry the listed networks.
+    #[doc(hidden)]
+    pub fn attach_listed(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
+        let attached = self.netdb.attach_listed(now, network);
+        self.delays.ignore_existing(now.wall);
+        self.process_outputs(now);
+        attached
+    }
+
     /// Detaches this node from a network.
     pub fn detach(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
         self.synced_alone.remove(&network);
@@ -585,6 +600,18 @@ impl Node {
     /// See [`NetDb::hold_until_ready`].
     pub fn hold_until_ready(&mut self, now: Now) {
         self.netdb.hold_until_ready(now.instant);
+    }
+
+    /// As [`Self::hold_until_ready`], however long the start takes. [`Self::end_hold`] also ends it.
+    #[doc(hidden)]
+    pub fn hold_without_limit(&mut self) {
+        self.netdb.hold_without_limit();
+    }
+
+    /// Sends the writes that are held.
+    #[doc(hidden)]
+    pub fn end_hold(&mut self, now: Now) {
+        self.netdb.release_own_entries(now.instant);
     }
 
     /// Announces that the current generation has written all of this node's entries again after a restart.

@@ -46,6 +46,9 @@ struct Args {
     /// Put the machines into a random topology with NAT and missing links
     #[arg(long)]
     nat: bool,
+    /// Let the nodes attach to networks implicitly, as daemons do
+    #[arg(long)]
+    listed: bool,
     /// Maximum number of runs to shorten a failing schedule; 0 does not shorten it
     #[arg(long, default_value_t = 400)]
     shrink: usize,
@@ -58,7 +61,10 @@ impl Args {
     fn chaos(&self, seed: u64) -> Chaos {
         let mut size = Chaos::new(seed).size;
         size.machines = self.machines.map_or(size.machines, usize::from);
-        let chaos = Chaos::sized(seed, size);
+        let mut chaos = Chaos::sized(seed, size);
+        if self.listed {
+            chaos = chaos.with_listed_networks();
+        }
         if self.nat { chaos.with_nat() } else { chaos }
     }
 }

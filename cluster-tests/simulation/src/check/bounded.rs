@@ -32,9 +32,11 @@ pub fn queues_are_short(world: &Simulation, at: usize) -> Result<(), Violation> 
 /// no expired logs, no data of failed nodes.
 pub fn no_stale_state_is_stored(world: &Simulation) -> Result<(), Violation> {
     let living: BTreeSet<NodeId> = world.machines.iter().map(|machine| machine.id).collect();
-    // In the cluster scope every node has one key per attached network and one that marks it as ready.
-    let kept = world.machines.iter();
-    let scope: usize = kept.map(|machine| machine.disk.attached.len() + 1).sum();
+    let scope: usize = world
+        .running()
+        .into_iter()
+        .map(|at| keys_in_scope(world, at))
+        .sum();
     for at in world.running() {
         let machine = &world.machines[at];
         let node = machine.node.as_ref().expect("it runs");
@@ -76,6 +78,19 @@ pub fn no_stale_state_is_stored(world: &Simulation) -> Result<(), Violation> {
         }
     }
     Ok(())
+}
+
+/// A node has one key that marks it as ready, one for each explicit attachment, and one for all implicit ones.
+fn keys_in_scope(world: &Simulation, at: usize) -> usize {
+    let machine = &world.machines[at];
+    let attached = machine.disk.attached.iter();
+    if !world.carries_listed(at) {
+        return 1 + attached.count();
+    }
+    let netdb = machine.node.as_ref().expect("it runs").netdb();
+    let explicit =
+        attached.filter(|network| netdb.writers(**network).any(|node| node == machine.id));
+    2 + explicit.count()
 }
 
 fn violation(at: usize, seen: String) -> Violation {

@@ -49,7 +49,7 @@ impl SyncClaims {
                 networks.any(|carried| carried == (network, SyncState::Synced))
             })
             .map(|node| {
-                let shown: BTreeSet<NodeId> = node.netdb().attached(network).collect();
+                let shown: BTreeSet<NodeId> = node.netdb().writers(network).collect();
                 let logs = node
                     .netdb()
                     .logs()
@@ -99,7 +99,7 @@ impl SyncClaims {
             if !claim.is_claimed && (claim.at, claim.network) == (at, network) {
                 claim.is_claimed = true;
                 // Hidden entries are not compared: they arrive with their owner.
-                let attached: BTreeSet<NodeId> = node.netdb().attached(network).collect();
+                let attached: BTreeSet<NodeId> = node.netdb().writers(network).collect();
                 claim.needed.retain(|log, _| attached.contains(&log.owner));
             }
         }
@@ -143,7 +143,7 @@ fn check_claim(world: &Simulation, claim: &AttachedNode) -> Result<(), Violation
         let is_over = is_followed(world, log)
             || !node
                 .netdb()
-                .attached(log.network)
+                .writers(log.network)
                 .any(|owner| owner == log.owner);
         let prefix = stored.get(log).copied().unwrap_or(0);
         if prefix < *needed && !(is_over && prefix == 0) {

@@ -20,7 +20,7 @@ pub fn only_live_owners_are_visible(world: &Simulation) -> Result<(), Violation>
             let attached = entry.owner == NodeId::CLUSTER
                 || node
                     .netdb()
-                    .attached(entry.network)
+                    .writers(entry.network)
                     .any(|attached| attached == entry.owner);
             if !is_alive || !attached {
                 let seen = format!(

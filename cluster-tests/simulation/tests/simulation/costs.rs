@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use weft_core::model::NetworkId;
+use weft_core::{model::NetworkId, netdb::SyncState};
 use weft_sim::{
     ArrivalObserver, ProcessorCosts, Simulation, SimulationCounters, SyncedCluster,
     world::{id_of, machine_of},
@@ -47,6 +47,51 @@ fn write_costs_few_datagrams_and_no_sync() {
     let datagrams = (cost.datagrams - idle.datagrams) / (WRITES * (NODES - 1)) as f64;
     assert!(datagrams < 1.5, "{datagrams}");
     assert!(cost.requests <= 0.1 * WRITES as f64, "{cost:?}");
+}
+
+#[test]
+fn writes_on_all_nodes_cost_two_datagrams_for_each_pair() {
+    let mut world = cluster(9);
+    share_two_cores(&mut world);
+
+    let cost = Cost::of(&mut world, |world| {
+        for at in 0..NODES {
+            let (address, value) = world.draw_entry(NETWORK);
+            world.put(at, address, value);
+        }
+        let is_complete = |world: &mut World| {
+            let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+            nodes.all(|node| node.netdb().list(NETWORK, None).len() == 2 * NODES)
+        };
+        assert!(world.run_until(STEP * 4, secs(30), is_complete).is_some());
+    });
+
+    let pairs = (NODES * (NODES - 1)) as f64;
+    assert!(cost.datagrams / pairs < 2.0, "{cost:?}");
+}
+
+#[test]
+fn empty_networks_cost_no_entry_and_no_sync() {
+    let cluster = SyncedCluster::new(NODES, NETWORK);
+    let mut world = cluster.world_with_listed_networks(10, ArrivalObserver::default());
+    world.run_for(secs(2));
+    let applied = |world: &World| -> u64 {
+        let nodes = world.machines.iter().flat_map(|machine| &machine.node);
+        nodes.map(|node| node.stats().netdb.applied).sum()
+    };
+    let before = applied(&world);
+
+    let cost = Cost::of(&mut world, |world| {
+        for network in (2..22).map(NetworkId) {
+            (0..NODES).for_each(|at| world.attach(at, network));
+        }
+        let nodes = world.machines.iter().flat_map(|machine| &machine.node);
+        let states = Vec::from_iter(nodes.flat_map(|node| node.netdb().networks()));
+        assert!(states.iter().all(|(_, state)| *state == SyncState::Synced));
+        world.run_for(secs(5));
+    });
+
+    assert_eq!((applied(&world), cost.requests), (before, 0.0));
 }
 
 #[test]

@@ -39,6 +39,15 @@ fn nodes_converge_after_chaos() {
 }
 
 #[test]
+fn nodes_with_implicit_attachments_converge_after_chaos() {
+    for seed in 0..12 {
+        if let Err(violation) = Chaos::new(seed).with_listed_networks().run() {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
+#[test]
 #[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn nodes_converge_after_chaos_and_all_faults_occur() {
     let reports: Vec<Report> = KEPT.iter().copied().chain(0..50).map(run_chaos).collect();

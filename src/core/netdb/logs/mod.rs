@@ -56,7 +56,7 @@ pub use self::{listing::NetworkListing, view::LogView};
 pub(super) use self::{merkle::NextHead, signing::LogHead};
 use super::{
     ATTACH_TABLE, NetDbConfig, READY_TABLE, RejectReason, RemovalReason, WriteError, WriteId,
-    attach_keys::attached_network,
+    attach::{LISTED_TABLE, attached_network},
     change::ChangeQueue,
     message::{LogEntry, LogId},
     rejection::RejectCounters,
@@ -139,7 +139,7 @@ pub(crate) struct LogStore {
     changes: ChangeQueue,
     new_entries: VecDeque<NewEntry>,
     /// New log entries of this node that other nodes must not receive yet, and the end of that time.
-    held: Option<(Vec<NewEntry>, Instant)>,
+    held: Option<(Vec<NewEntry>, Option<Instant>)>,
     pub(crate) rejections: RejectCounters,
     pub(crate) stats: LogStats,
 }
@@ -215,7 +215,22 @@ impl LogStore {
         self.owners.ring(network)
     }
 
-    /// Returns this node's log in a network, if the node is attached to it.
+    /// See [`Owners::nearest`].
+    pub(crate) fn nearest(&mut self, network: NetworkId, distance: usize) -> Vec<NodeId> {
+        self.owners.nearest(network, distance)
+    }
+
+    /// Returns this node's log in the cluster scope.
+    pub(crate) fn our_scope(&self) -> LogId {
+        LogId {
+            network: NetworkId::CLUSTER,
+            owner: self.me,
+            generation: self.generation,
+            epoch: 0,
+        }
+    }
+
+    /// Returns this node's log in a network, if the node is explicitly attached to it.
     pub(crate) fn our_log(&self, network: NetworkId) -> Option<LogId> {
         let epoch = self.owners.our_epoch(network)?;
         self.replicas.contains_key(&network).then_some(LogId {
@@ -258,13 +273,13 @@ impl LogStore {
     }
 
     /// Neither forwards nor signs the logs of this node, until [`Self::release_own_entries`].
-    pub(crate) fn hold_own_entries(&mut self, until: Instant) {
+    pub(crate) fn hold_own_entries(&mut self, until: Option<Instant>) {
         self.held.get_or_insert((Vec::new(), until));
     }
 
     /// Returns when [`Self::release_own_entries`] is due.
     pub(crate) fn held_until(&self) -> Option<Instant> {
-        self.held.as_ref().map(|(_, until)| *until)
+        self.held.as_ref().and_then(|(_, until)| *until)
     }
 
     pub(crate) fn release_own_entries(&mut self) {
@@ -297,20 +312,24 @@ impl LogStore {
     }
 
     /// Starts to carry a network.
-    fn add_network(&mut self, network: NetworkId) {
+    pub(crate) fn add_network(&mut self, network: NetworkId) {
         let replica = Replica::new(network, self.config.mutated, self.secret);
         self.replicas.insert(network, replica);
         self.owners.forget_ring(network);
     }
 
-    /// Records that this node has attached to a network. `made` is the log entry that says so.
-    pub(crate) fn attach(&mut self, network: NetworkId, made: WriteId) {
-        self.attach_again(network, made);
-        self.add_network(network);
+    /// Records that this node carries all listed networks.
+    pub(crate) fn carry_listed(&mut self) {
+        self.owners.attach(self.our_scope(), 1, true);
     }
 
-    /// Records that this node has attached again to a network that it carries. Returns its new log there.
-    pub(crate) fn attach_again(&mut self, network: NetworkId, made: WriteId) -> LogId {
+    /// Records that a network is listed.
+    pub(crate) fn add_listed(&mut self, network: NetworkId) {
+        self.owners.set_listed(network, true);
+    }
+
+    /// Records that this node has attached to a network in the log entry `made`. Returns its new log there.
+    pub(crate) fn attach(&mut self, network: NetworkId, made: WriteId) -> LogId {
         let log = LogId {
             network,
             epoch: made.seq,
@@ -337,13 +356,18 @@ impl LogStore {
         found.map_or_else(Vec::new, |(replica, log)| copy_entries(replica, log))
     }
 
-    /// Records that this node has detached from a network, and drops the entries of all owners there.
+    /// Records that this node has ended its attachment to a network in the log entry `made`.
     pub(crate) fn detach(&mut self, network: NetworkId, made: WriteId) {
         let log = LogId {
             network,
             ..made.log
         };
         self.owners.attach(log, made.seq, false);
+    }
+
+    /// Drops the entries of all owners in a network.
+    pub(crate) fn remove_network(&mut self, network: NetworkId) {
+        self.owners.set_listed(network, false);
         if let Some(mut replica) = self.replicas.remove(&network) {
             let logs: Vec<_> = replica.logs().map(|log| log.id).collect();
             for log in logs {
@@ -532,6 +556,7 @@ impl LogStore {
                 // A garbage-collected tombstone may have ended an attachment.
                 self.refresh_attachments(log);
             }
+            self.owners.record_scope(&log);
         }
         Ok(())
     }
@@ -550,6 +575,10 @@ impl LogStore {
                     self.acks.forget_member(network, log.owner);
                     self.update_visibility(log.owner, RemovalReason::OwnerLeft);
                 }
+            }
+            LISTED_TABLE => {
+                self.owners.attach(log, entry.seq, entry.value.is_some());
+                self.owners.update_rings(log.owner);
             }
             READY_TABLE => {
                 if let Some(value) = entry.value {

@@ -4,6 +4,8 @@
 //! **Invariant:** a log is shown iff its owner is alive, its epoch is the owner's current attachment to the network,
 //! and its generation is the newest known one, or the one before while the newest is not ready. After the return of
 //! an owner, `returning.rs` delays that briefly.
+//!
+//! An attachment to the cluster scope means that the owner carries all listed networks: see `attach.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +35,24 @@ struct Owner {
     attached: SmallMap<(NetworkId, Generation), (u64, bool)>,
 }
 
+impl Owner {
+    fn is_current(&self, network: NetworkId, generation: Generation) -> bool {
+        let attached = self.attached.get(&(network, generation));
+        attached.is_some_and(|(_, is_current)| *is_current)
+    }
+
+    /// Returns whether its newest generation has an attachment, or the former one while that is visible.
+    fn has_attachment(&self, network: NetworkId) -> bool {
+        let of_former = |(former, _)| self.is_current(network, former);
+        self.is_current(network, self.newest) || self.former.is_some_and(of_former)
+    }
+
+    fn may_write(&self, network: NetworkId) -> bool {
+        self.life == Liveness::Alive
+            && (network == NetworkId::CLUSTER || self.has_attachment(network))
+    }
+}
+
 /// The state of an owner according to membership.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum Liveness {
@@ -60,6 +80,10 @@ pub(crate) struct Owners {
     deadlines: BTreeSet<(Instant, NodeId)>,
     /// The rings of the networks that have been used since the last rebuild.
     rings: BTreeMap<NetworkId, Ring>,
+    /// The listed networks that this node carries.
+    listed: BTreeSet<NetworkId>,
+    /// The owners whose newest generation knows only explicit attachments.
+    explicit_only: BTreeSet<NodeId>,
 }
 
 impl Owners {
@@ -82,6 +106,8 @@ impl Owners {
             retained: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             rings: BTreeMap::new(),
+            listed: BTreeSet::new(),
+            explicit_only: BTreeSet::new(),
         }
     }
 
@@ -97,6 +123,14 @@ impl Owners {
             *ring = ring.viewed_by(other.me);
         }
         seen
+    }
+
+    /// Returns the two attached nodes that are `distance` steps from this one on the ring of the cluster scope. So a starting node asks
+    /// the same members for all networks.
+    pub(crate) fn nearest(&mut self, network: NetworkId, distance: usize) -> Vec<NodeId> {
+        let ring = self.ring(NetworkId::CLUSTER).clone();
+        let is_attached = |node| self.is_attached(node, network);
+        ring.among(is_attached, distance).collect()
     }
 
     /// Returns the ring of a network.
@@ -153,6 +187,7 @@ impl Owners {
     /// Marks an owner as expired, and forgets an older one at the limit.
     fn mark_expired(&mut self, node: NodeId) {
         self.unknown.remove(&node);
+        self.explicit_only.remove(&node);
         self.expired.insert(node);
         if self.expired.len() > EXPIRED_OWNERS_MAX {
             let retained = &self.retained;
@@ -240,18 +275,61 @@ impl Owners {
         self.owners.iter().filter_map(alive)
     }
 
-    /// Returns whether a node is alive and attached to `network`, in its newest generation or in the former one while
-    /// that is visible.
+    /// Returns whether a node is alive and attached to `network`, explicitly or implicitly.
     pub(crate) fn is_attached(&self, node: NodeId, network: NetworkId) -> bool {
         self.owners.get(&node).is_some_and(|owner| {
-            let former = owner.former.map(|(generation, _)| generation);
-            let is_current = |generation| {
-                let attached = owner.attached.get(&(network, generation));
-                attached.is_some_and(|(_, is_current)| *is_current)
-            };
-            let attached = is_current(owner.newest) || former.is_some_and(is_current);
-            owner.life == Liveness::Alive && (network == NetworkId::CLUSTER || attached)
+            let is_implicit =
+                || self.listed.contains(&network) && owner.has_attachment(NetworkId::CLUSTER);
+            owner.may_write(network) || (owner.life == Liveness::Alive && is_implicit())
         })
+    }
+
+    /// Returns the live nodes with an explicit attachment to `network`. Only they can have entries in it.
+    pub(crate) fn writers(&self, network: NetworkId) -> impl Iterator<Item = NodeId> {
+        let writer = move |(node, owner): (&NodeId, &Owner)| {
+            (owner.may_write(network) && *node != NodeId::CLUSTER).then_some(*node)
+        };
+        self.owners.iter().filter_map(writer)
+    }
+
+    /// Returns whether another node can have entries in `network`.
+    pub(crate) fn has_other_writer(&self, network: NetworkId) -> bool {
+        self.writers(network).any(|node| node != self.me)
+    }
+
+    /// Sets whether a network is listed.
+    pub(crate) fn set_listed(&mut self, network: NetworkId, is_listed: bool) {
+        let has_changed = if is_listed {
+            self.listed.insert(network)
+        } else {
+            self.listed.remove(&network)
+        };
+        if has_changed {
+            self.forget_ring(network);
+        }
+    }
+
+    /// Records whether an owner knows implicit attachments. Each signed head of its log in the cluster scope shows that.
+    pub(crate) fn record_scope(&mut self, scope: &LogId) {
+        if scope.owner == NodeId::CLUSTER || scope.generation != self.newest(scope.owner) {
+            return;
+        }
+        if self.carries_listed(scope) {
+            self.explicit_only.remove(&scope.owner);
+        } else {
+            self.explicit_only.insert(scope.owner);
+        }
+    }
+
+    /// Returns whether the owner of a log in the cluster scope carries all listed networks.
+    pub(crate) fn carries_listed(&self, scope: &LogId) -> bool {
+        let owner = self.owners.get(&scope.owner);
+        owner.is_some_and(|owner| owner.is_current(NetworkId::CLUSTER, scope.generation))
+    }
+
+    /// Returns whether a member knows only explicit attachments. One that is down counts until its logs are removed.
+    pub(crate) fn needs_explicit_attachments(&self) -> bool {
+        !self.explicit_only.is_empty()
     }
 
     /// Returns the newest known generation of a node.
@@ -360,7 +438,7 @@ impl Owners {
         true
     }
 
-    /// Returns the current attachments that a log of the cluster scope has made, as ids of the attached logs.
+    /// Returns the explicit attachments that a log of the cluster scope has made, as ids of the attached logs.
     pub(crate) fn current_attachments(&self, log: &LogId) -> impl Iterator<Item = LogId> {
         let attached = self.owners.get(&log.owner).map(|owner| &owner.attached);
         let log = *log;
@@ -371,7 +449,8 @@ impl Owners {
                     epoch,
                     ..log
                 };
-                (is_current && generation == log.generation).then_some(made)
+                let is_explicit = is_current && network != NetworkId::CLUSTER;
+                (is_explicit && generation == log.generation).then_some(made)
             },
         )
     }

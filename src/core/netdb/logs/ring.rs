@@ -93,13 +93,20 @@ impl Ring {
         silent: &BTreeSet<NodeId>,
         distance: usize,
     ) -> impl Iterator<Item = NodeId> {
+        self.among(|node| !silent.contains(&node), distance)
+    }
+
+    /// The same on a ring of this node and the selected ones.
+    pub(crate) fn among(
+        &self,
+        is_selected: impl Fn(NodeId) -> bool,
+        distance: usize,
+    ) -> impl Iterator<Item = NodeId> {
         let len = self.nodes.len();
         let walk = |step: fn(usize, usize, usize) -> usize| {
             let at = self.ours?;
             let nodes = (1..len).map(|steps| self.get(step(at, steps, len)));
-            nodes
-                .filter(|node| !silent.contains(node))
-                .nth(distance - 1)
+            nodes.filter(|node| is_selected(*node)).nth(distance - 1)
         };
         let after = walk(|at, steps, len| (at + steps) % len);
         let before = walk(|at, steps, len| (at + len - steps) % len);
@@ -186,6 +193,16 @@ mod tests {
         }
         let all = (1..=9).map(NodeId).collect();
         assert_eq!(ring(1, 9).past(&all, 1).count(), 0);
+    }
+
+    #[test]
+    fn nearest_members_are_the_neighbours_in_the_cluster_scope() {
+        let ring = Ring::new(NetworkId::CLUSTER, NodeId(4), (1..=8).map(NodeId));
+
+        let nearest = model::nearest_first(NodeId(4), ring.others(), |node| *node);
+
+        let by_distance = (1..=4).flat_map(|distance| ring.at_distance(distance));
+        assert_eq!(nearest, Vec::from_iter(by_distance));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Validation of logs and log entries that other nodes send.
 
 use super::{
-    super::{attach_keys::attach_key, message::SEQ_MAX},
+    super::{attach::attach_key, message::SEQ_MAX},
     ATTACH_TABLE, LogEntry, LogId, LogStore, RejectReason, RemovalReason,
 };
 use crate::model::{Generation, Instant, Key, NetworkId, NodeId, Value};

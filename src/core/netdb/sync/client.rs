@@ -369,8 +369,9 @@ impl AntiEntropy {
                 return None;
             }
             let step = current_step(parts.store, network, step);
-            // In a lossy network or during an initial sync, a quick response matters more than duplicate data.
-            let is_urgent = parts.gossip.is_lossy() || self.initial.contains_key(&network);
+            // In a lossy network or during the initial sync of a small one, a quick response matters more than duplicate data.
+            let is_urgent = parts.gossip.is_lossy()
+                || (self.initial.contains_key(&network) && !parts.store.ring(network).is_large());
             let step = match is_urgent {
                 true => step,
                 false => self.client.exclude_in_flight(now, with, network, step)?,

@@ -3,6 +3,8 @@
 //! Most differences end by themselves: the digest has crossed a push, or the two nodes have not learnt of a failure at the same moment. So
 //! a node does not sync if it has had the peer's root hash recently, or reaches it soon. Concurrent writes arrive in different orders and
 //! defeat that comparison, so syncs also keep a minimum distance.
+//!
+//! While entries keep arriving, all digests differ. A node then mostly syncs with its ring neighbours, to which it has connections.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,6 +17,8 @@ use crate::model::{Instant, NetworkId, NodeId};
 const FORMER_MAX: usize = 64;
 /// How long a former root hash counts. Later, this node may have dropped logs that it had then.
 const FORMER_FOR: Duration = Duration::from_secs(1);
+/// Interval at which a node that receives entries also syncs with another member than its neighbours.
+const DISTANT_EVERY: Duration = Duration::from_secs(15);
 
 /// The root hashes of the large networks, and the differences that wait.
 #[derive(Debug, Default)]
@@ -29,6 +33,8 @@ struct RootHistory {
     former: VecDeque<(Instant, u64)>,
     waiting: Option<WaitingDifference>,
     last_sync: Option<Instant>,
+    /// Since when the differences of distant members are ignored.
+    near_since: Option<Instant>,
 }
 
 /// The root hash of a peer that this node has not had.
@@ -52,6 +58,19 @@ impl Differences {
             roots.former.push_back((now, former));
         }
         roots.waiting.take_if(|waiting| waiting.hash == hash);
+    }
+
+    /// Returns whether to record the difference of a member that is no neighbour.
+    pub(super) fn admit_distant(&mut self, now: Instant, network: NetworkId) -> bool {
+        let roots = self.networks.entry(network).or_default();
+        let changed = roots.former.back().map(|(until, _)| *until);
+        let is_changing = changed.is_some_and(|at| now < at + FORMER_FOR);
+        let is_admitted =
+            !is_changing || *roots.near_since.get_or_insert(now) + DISTANT_EVERY <= now;
+        if is_admitted {
+            roots.near_since = None;
+        }
+        is_admitted
     }
 
     /// Records the differing root hash of a peer. Its sync follows the last one after `pause` at the earliest.
@@ -119,6 +138,19 @@ mod tests {
         differences.record_root(at(50), NETWORK, 2);
 
         assert_eq!(differences.poll_timeout(), None);
+    }
+
+    #[test]
+    fn distant_member_is_rarely_asked_while_the_root_changes() {
+        let mut differences = with_roots(&[1]);
+
+        let admitted = (1..=40).filter(|second| {
+            differences.record_root(at(second * 1_000), NETWORK, 1 + second);
+            differences.admit_distant(at(second * 1_000), NETWORK)
+        });
+
+        assert_eq!(Vec::from_iter(admitted), [16, 32]);
+        assert!(differences.admit_distant(at(41_000), NETWORK));
     }
 
     #[test]

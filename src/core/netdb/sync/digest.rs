@@ -75,7 +75,7 @@ impl AntiEntropy {
         let until_next = parts.gossip.rng().random_range(1.0..1.1);
         self.next_digest = now.instant + self.config.digest_every.mul_f64(until_next);
         self.forget_absent_peers(parts.store);
-        self.mark_single_member_networks(parts.store, now.instant);
+        self.mark_single_writer_networks(parts.store, now.instant);
         for (node, log, seq) in parts.store.raise_own_floors(now) {
             let query = QueuedMessage::ProgressQuery(ProgressQuery { log, seq });
             parts.gossip.queues().send_control(node, query);
@@ -235,6 +235,10 @@ impl AntiEntropy {
             return;
         }
         self.record_root(store, now, network);
+        let is_preferred = gossip.is_lossy() || store.nearest(network, 1).contains(&peer);
+        if !is_preferred && !self.differences.admit_distant(now, network) {
+            return;
+        }
         let wait = if self.is_synced(network) {
             time_for_all(store.ring(network)) + DELAYS_PER_RESPONSE * gossip.delay()
         } else {

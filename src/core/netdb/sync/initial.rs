@@ -92,10 +92,10 @@ impl AntiEntropy {
         network: NetworkId,
     ) {
         self.begin_initial_sync(parts, now, network);
-        let neighbours: Vec<NodeId> = parts.store.ring(network).at_distance(1).collect();
-        if neighbours.is_empty() && self.is_synced(NetworkId::CLUSTER) {
-            self.set_state(network, SyncState::Synced);
+        if self.is_empty_elsewhere(parts.store, network) {
+            return self.set_state(network, SyncState::Synced);
         }
+        let neighbours = parts.store.nearest(network, 1);
         for (at, node) in neighbours.iter().enumerate() {
             let share = BucketSet::share(at, neighbours.len());
             let step = SyncStep::Fetch(share, None);
@@ -180,12 +180,11 @@ impl AntiEntropy {
             joining.asked_to += steps;
         }
         let asked_to = joining.asked_to;
-        let ring = parts.store.ring(network);
         let nearest: BTreeSet<NodeId> = (1..=asked_to.min(NEAREST))
-            .flat_map(|distance| ring.at_distance(distance))
+            .flat_map(|distance| parts.store.nearest(network, distance))
             .collect();
         let further: Vec<NodeId> = (asked_before + 1..=asked_to)
-            .flat_map(|distance| ring.at_distance(distance))
+            .flat_map(|distance| parts.store.nearest(network, distance))
             .collect();
         for member in nearest {
             // For a small network the members answer with announcements in datagrams.
@@ -247,19 +246,23 @@ impl AntiEntropy {
         }
     }
 
-    /// Marks networks as synced whose only member is this node, after a time in which other members could have been
-    /// discovered.
-    pub(super) fn mark_single_member_networks(&mut self, store: &mut LogStore, now: Instant) {
+    /// Marks networks as synced in which only this node can have entries, after a time in which others could have been discovered.
+    pub(super) fn mark_single_writer_networks(&mut self, store: &LogStore, now: Instant) {
         let joining = self.initial.iter();
         let waiting: Vec<NetworkId> = joining
             .filter(|(_, joining)| joining.is_late(now))
             .map(|(network, _)| *network)
             .collect();
         for network in waiting {
-            if self.knows_members(network) && store.ring(network).others().next().is_none() {
+            if self.is_empty_elsewhere(store, network) {
                 self.set_state(network, SyncState::Synced);
             }
         }
+    }
+
+    /// Returns whether no other node is known to have entries in a network, although this node would know it.
+    fn is_empty_elsewhere(&self, store: &LogStore, network: NetworkId) -> bool {
+        self.knows_members(network) && !store.owners().has_other_writer(network)
     }
 
     /// The members of a network are known once the cluster scope is synced.

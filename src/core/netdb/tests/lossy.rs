@@ -78,7 +78,7 @@ fn initial_sync_asks_more_members_if_the_first_do_not_answer() {
         net.attach([9], APP);
         let neighbours: Vec<NodeId> = {
             let db = net.dbs.get_mut(&9).unwrap();
-            db.store.ring(APP).at_distance(1).collect()
+            db.store.nearest(APP, 1)
         };
         let now = net.now;
         net.dbs.get_mut(&9).unwrap().detach(now, APP).unwrap();

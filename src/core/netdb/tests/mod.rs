@@ -1,5 +1,6 @@
 //! Behaviour of the database on a few nodes that exchange messages in memory.
 
+mod attach;
 mod barrier;
 mod departures;
 mod digests;

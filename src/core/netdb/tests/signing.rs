@@ -124,14 +124,11 @@ fn public_keys_are_reloaded_after_a_change_of_trust() {
 }
 
 #[test]
-fn writes_before_ready_cost_one_signature_for_each_log() {
+fn long_start_costs_one_signature_for_each_log() {
     let mut net = net(4);
     net.attach([1, 2, 3, 4], APP);
     net.restart(2, 2);
-    net.dbs
-        .get_mut(&2)
-        .unwrap()
-        .hold_until_ready(net.now.instant);
+    net.dbs.get_mut(&2).unwrap().hold_without_limit();
     net.attach([2], APP);
     // Node 2 fetches the logs of the others.
     net.run(Duration::from_millis(1_500));
@@ -139,7 +136,7 @@ fn writes_before_ready_cost_one_signature_for_each_log() {
 
     for name in ["a", "b", "c"] {
         net.put(2, name, "v");
-        net.run(Duration::from_secs(1));
+        net.run(Duration::from_secs(7));
     }
     let early = net.seen(1, "a");
     net.ready(2);
