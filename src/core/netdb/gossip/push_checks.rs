@@ -34,7 +34,7 @@ const REPETITIONS_MAX_LOSSY: u32 = 12;
 /// For how long all receivers are asked after a lost push, and after a lost probe. Probes are regular, so they also show slight loss.
 const AFTER_LOST_PUSH: Duration = Duration::from_secs(10);
 const AFTER_LOST_PROBE: Duration = Duration::from_mins(5);
-/// Limit of the doublings of the interval.
+/// Limit of the doublings of the interval without a known loss.
 const DOUBLINGS_MAX: u32 = 5;
 /// If this many nodes have written within this time, repetitions pause for as long.
 const MANY_WRITERS: usize = 8;
@@ -66,8 +66,8 @@ struct PushCheck {
     unasked: BTreeSet<NodeId>,
     repeat_at: Instant,
     repetitions: u32,
-    /// The repetitions since the last proof of a lost push.
-    doublings: u32,
+    /// Whether a report has proved that a push was lost.
+    has_loss: bool,
 }
 
 /// The receivers that a check asks.
@@ -160,7 +160,7 @@ impl Gossip {
         check.scope = scope;
         check.repeat_at = repeat_at;
         check.repetitions = 0;
-        check.doublings = 0;
+        check.has_loss = false;
         for node in (check.first..check.first + count).map(|at| ring.get(at % ring.len())) {
             if node != self.me && !self.silent.contains(&node) && check.waiting.insert(node) {
                 check.unasked.insert(node);
@@ -188,7 +188,7 @@ impl Gossip {
                 check.scope = CheckScope::Growing;
                 check.repeat_at = now;
             }
-            check.doublings = 0;
+            check.has_loss = true;
             check.repeat_at = check.repeat_at.min(now + response_time);
             let until = &mut self.checks.asks_all_until;
             *until = (now + AFTER_LOST_PUSH).max(*until);
@@ -197,7 +197,7 @@ impl Gossip {
 
     /// Repeats the queries that were not confirmed in time.
     pub(crate) fn repeat_checks(&mut self, now: Instant, store: &mut LogStore) {
-        let response_time = self.response_time();
+        let (response_time, is_lossy) = (self.response_time(), self.is_lossy());
         let paused_until = (self.are_checks_paused(now)).then_some(self.checks.many_write_until);
         self.checks.logs.retain(|&log, check| {
             if check.repeat_at <= now {
@@ -226,8 +226,12 @@ impl Gossip {
                 self.queues.send_control(node, query);
             }
             check.unasked.clear();
-            check.repeat_at = now + response_time * (1 << check.doublings);
-            check.doublings = (check.doublings + 1).min(DOUBLINGS_MAX);
+            let doublings = if check.has_loss || is_lossy {
+                0
+            } else {
+                check.repetitions.min(DOUBLINGS_MAX)
+            };
+            check.repeat_at = now + response_time * (1 << doublings);
             check.repetitions += 1;
             !check.waiting.is_empty()
         });
