@@ -213,7 +213,9 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
     ] {
         repaired_after(&host, broken, async || {
             let table = inside(&host, &["nft", "list", "table", "inet", "weft"])?;
-            let is_whole = table.contains(&vtep) && table.contains("drop");
+            let is_whole = [vtep.as_str(), "goto", "drop"]
+                .iter()
+                .all(|text| table.contains(text));
             Ok(Observation::when(is_whole, || table))
         })
         .await?;

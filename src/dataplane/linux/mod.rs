@@ -198,7 +198,9 @@ impl Kernel {
 
     /// Starts the [`TunnelGuard`] of the node with this address. Call it before any other method.
     pub async fn start_guard(&self, vtep: Vtep) -> Result<(), DataplaneError> {
-        self.allowlists.set_layout(RuleLayout::Indexed).await?;
+        if let Err(error) = self.allowlists.set_layout(RuleLayout::Indexed).await {
+            tracing::warn!(%error, "cannot index the source filters: each packet passes all of them until their next change");
+        }
         let tunnels = self.allowlists.tunnels().await?;
         self.guard.start(vtep.0, tunnels).await;
         Ok(())

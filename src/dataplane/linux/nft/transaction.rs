@@ -230,10 +230,11 @@ impl<'a> Transaction<'a> {
         map.id = self.changes.len() as u32;
         let flags = libc::NFT_SET_ANONYMOUS | libc::NFT_SET_CONSTANT | libc::NFT_SET_MAP;
         let size = Attributes::default().number(NFTA_SET_DESC_SIZE, map.elements.len() as u32);
-        let notes = [
-            order_note(KEY_BYTE_ORDER, NETWORK_ORDER),
-            order_note(DATA_BYTE_ORDER, HOST_ORDER),
-        ];
+        let mut notes = order_note(KEY_BYTE_ORDER, NETWORK_ORDER);
+        // `nft` aborts if verdicts have a byte order.
+        if map.data.is_some() {
+            notes.extend(order_note(DATA_BYTE_ORDER, HOST_ORDER));
+        }
         let attributes = (self.table.attributes())
             .text(NFTA_SET_NAME, INLINE_NAME)
             .number(NFTA_SET_FLAGS, flags as u32)
@@ -241,7 +242,7 @@ impl<'a> Transaction<'a> {
             .number(NFTA_SET_KEY_TYPE, map.key_type)
             .number(NFTA_SET_KEY_LEN, map.key_length as u32)
             .nested(NFTA_SET_DESC, &size)
-            .bytes(NFTA_SET_USERDATA, &notes.concat());
+            .bytes(NFTA_SET_USERDATA, &notes);
         let attributes = match map.data {
             Some((kind, length)) => attributes
                 .number(NFTA_SET_DATA_TYPE, kind)

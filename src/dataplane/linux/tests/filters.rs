@@ -117,7 +117,7 @@ fn rules_of_release_0_2_0_are_indexed_at_the_start_and_can_be_saved_and_loaded()
 
         let tags = nft(&["list", "chain", "inet", "weft-guard", "tags"]);
         assert!(
-            tags.contains("map { 0x1000 : 7000:10, 0x1001 : 7000:20 }"),
+            tags.contains("map { 4096 : 7000:10, 4097 : 7000:20 }"),
             "{tags}"
         );
         let saved = nft(&["list", "table", "inet", "weft"]);
@@ -140,7 +140,7 @@ fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
         for line in [
             "elements = { 192.0.2.1, 192.0.2.2 }",
             "type filter hook input priority filter - 10; policy accept;",
-            "udp dport 4789 @th,96,24 vmap { 0x1000 : goto input-vni4096-port4789 }",
+            "udp dport 4789 @th,96,24 vmap { 4096 : goto input-vni4096-port4789 }",
             "ip saddr != @n1-vni4096-port4789-ip4 counter packets 0 bytes 0 drop",
         ] {
             assert!(before.contains(line), "{line}: {before}");
