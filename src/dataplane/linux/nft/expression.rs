@@ -5,7 +5,7 @@ use std::ops::Range;
 use nix::libc;
 
 use super::{
-    TableFamily,
+    Chain, TableFamily,
     inline_map::{INLINE_NAME, InlineMap},
     netlink::Attributes,
     value::REGISTER_SIZE,
@@ -27,7 +27,7 @@ const NFTA_CT_SREG: u16 = 4;
 const NFT_CT_ZONE: u32 = 17;
 pub(super) const NFT_CT_SRC_IP: i32 = 19;
 pub(super) const NFT_CT_SRC_IP6: i32 = 21;
-pub(super) const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_DATA_VERDICT: u16 = 2;
 const NFTA_DUP_SREG_ADDR: u16 = 1;
 const NFTA_DUP_SREG_DEV: u16 = 2;
 const NFTA_DYNSET_SET_NAME: u16 = 1;
@@ -98,7 +98,8 @@ const NFTA_TARGET_INFO: u16 = 3;
 const NFTA_TPROXY_FAMILY: u16 = 1;
 const NFTA_TPROXY_REG_ADDR: u16 = 2;
 const NFTA_TPROXY_REG_PORT: u16 = 3;
-pub(super) const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_VERDICT_CHAIN: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
 
 /// A position in the registers, in bytes from the first one.
 #[derive(Clone, Copy, Debug)]
@@ -182,6 +183,7 @@ pub(super) enum Expression {
     Limit(u32),
     /// `NF_ACCEPT` or `NF_DROP`.
     Verdict(i32),
+    GoTo(Chain),
     /// The target of iptables, which more kernels have than the expression `queue`.
     Queue(u16),
     NoTrack,
@@ -328,6 +330,12 @@ impl Expression {
                 let data = data
                     .number(NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT as u32)
                     .nested(NFTA_IMMEDIATE_DATA, &verdict);
+                ("immediate", data)
+            }
+            Self::GoTo(chain) => {
+                let data = data
+                    .number(NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT as u32)
+                    .nested(NFTA_IMMEDIATE_DATA, &encode_goto(chain));
                 ("immediate", data)
             }
             Self::Queue(number) => {
@@ -503,4 +511,12 @@ fn family_number(family: Family) -> u8 {
         Family::V4 => TableFamily::Ip.number(),
         Family::V6 => TableFamily::Ip6.number(),
     }
+}
+
+/// Returns the verdict `goto chain`.
+pub(super) fn encode_goto(chain: &Chain) -> Attributes {
+    let goto = Attributes::default()
+        .number(NFTA_VERDICT_CODE, libc::NFT_GOTO.cast_unsigned())
+        .text(NFTA_VERDICT_CHAIN, chain.name());
+    Attributes::default().nested(NFTA_DATA_VERDICT, &goto)
 }

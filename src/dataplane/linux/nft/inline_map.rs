@@ -1,18 +1,18 @@
 //! Maps that are part of one rule, as in `key vmap { … }`.
 //!
 //! Unlike a named map, such a map can have raw bytes of a header as its keys, and `nft` can still load what it has listed.
-
-use nix::libc;
+//!
+//! The kernel empties the map of a deleted rule at once, while a packet may still be passing the former rules. So a lookup can miss
+//! during a change. One rule for each key follows it, for these packets.
 
 use super::{
     Chain, Value,
-    expression::{NFTA_DATA_VERDICT, NFTA_VERDICT_CODE},
+    expression::encode_goto,
     netlink::{Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY},
 };
 
 /// The kernel replaces the placeholder by a free number, so a transaction refers to the map by its id.
 pub(super) const INLINE_NAME: &str = "__map%d";
-const NFTA_VERDICT_CHAIN: u16 = 2;
 /// The type `classid` of `nft`.
 const CLASS_ID: u32 = 23;
 
@@ -30,13 +30,8 @@ pub(super) struct InlineMap {
 impl InlineMap {
     /// Maps each key to `goto chain`.
     pub(super) fn of_chains<K: Value>(chains: impl Iterator<Item = (K, Chain)>) -> Self {
-        let elements = chains.map(|(key, chain)| {
-            let goto = Attributes::default()
-                .number(NFTA_VERDICT_CODE, libc::NFT_GOTO.cast_unsigned())
-                .text(NFTA_VERDICT_CHAIN, chain.name());
-            let verdict = Attributes::default().nested(NFTA_DATA_VERDICT, &goto);
-            element(&key).nested(NFTA_SET_ELEM_DATA, &verdict)
-        });
+        let elements = chains
+            .map(|(key, chain)| element(&key).nested(NFTA_SET_ELEM_DATA, &encode_goto(&chain)));
         Self::new::<K>(None, elements.collect())
     }
 

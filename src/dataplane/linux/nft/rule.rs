@@ -347,6 +347,11 @@ impl Rule {
         loaded.then(Expression::SetMeta(libc::NFT_META_PRIORITY))
     }
 
+    /// `goto chain`
+    pub(in crate::linux) fn go_to(self, chain: Chain) -> Self {
+        self.then(Expression::GoTo(chain))
+    }
+
     /// `key vmap { … : goto chain }`
     pub(in crate::linux) fn go_to_by<K: Value>(
         self,

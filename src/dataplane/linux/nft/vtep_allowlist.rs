@@ -16,7 +16,7 @@ use super::{
     Table, TableFamily,
     vtep_rules::{
         FilterTable, RuleLayout, TunnelId, difference, encrypted_count, read_filters,
-        replace_rules, replacement, tunnel_chains,
+        regular_chains, replace_rules, replacement,
     },
 };
 use crate::{
@@ -92,7 +92,7 @@ impl VtepAllowlists {
         if layout == RuleLayout::Flat {
             // Some kernels release the chains of a deleted rule only after its transaction.
             let mut unused = self.table.transaction();
-            for chain in tunnel_chains(filters) {
+            for chain in regular_chains(filters) {
                 unused.delete_chain(&chain);
             }
             if let Err(error) = unused.commit().await {

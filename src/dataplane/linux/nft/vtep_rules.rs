@@ -65,6 +65,10 @@ impl FilterDirection {
         }
     }
 
+    fn lookup_chain(self, port: u16) -> Chain {
+        Chain::regular(format!("{}-port{port}", self.base_chain().name()))
+    }
+
     /// Two networks share the chain while a VNI passes from one to the other.
     fn tunnel_chain(self, port: u16, vni: Vni) -> Chain {
         Chain::regular(format!("{}-vni{vni}-port{port}", self.base_chain().name()))
@@ -107,7 +111,7 @@ pub(super) fn replace_rules(
     filters: &FilterTable,
     layout: RuleLayout,
 ) {
-    for chain in base_chains(filters).chain(tunnel_chains(filters)) {
+    for chain in base_chains(filters).chain(regular_chains(filters)) {
         transaction.add_chain(&chain).flush_chain(&chain);
     }
     for (tunnel, allowlist) in filters {
@@ -119,13 +123,11 @@ pub(super) fn replace_rules(
 }
 
 /// Returns the chains that only [`RuleLayout::Indexed`] uses.
-pub(super) fn tunnel_chains(filters: &FilterTable) -> impl Iterator<Item = Chain> {
-    lookups(filters)
-        .into_iter()
-        .flat_map(|((direction, port), vnis)| {
-            vnis.into_iter()
-                .map(move |vni| direction.tunnel_chain(port, vni))
-        })
+pub(super) fn regular_chains(filters: &FilterTable) -> impl Iterator<Item = Chain> {
+    (lookups(filters).into_iter()).flat_map(|((direction, port), vnis)| {
+        let of_tunnels = (vnis.into_iter()).map(move |vni| direction.tunnel_chain(port, vni));
+        of_tunnels.chain([direction.lookup_chain(port)])
+    })
 }
 
 /// Returns the transaction that adds or updates a filter in an indexed table; `None` if rules would have to be deleted.
@@ -181,7 +183,7 @@ fn lookups<'a>(
     lookups
 }
 
-/// Gives the base chains one rule for each port.
+/// Gives the base chains one rule for each port, which leads to the lookup of the VNI.
 fn replace_lookups<'a>(
     transaction: &mut Transaction<'_>,
     filters: impl IntoIterator<Item = (&'a TunnelId, &'a VtepAllowlist)>,
@@ -192,9 +194,18 @@ fn replace_lookups<'a>(
         if flushed.replace(direction) != Some(direction) {
             transaction.add_chain(&base).flush_chain(&base);
         }
-        let chains =
-            (vnis.into_iter()).map(|vni| (vni_bytes(vni), direction.tunnel_chain(port, vni)));
-        transaction.add_rule(&base, to_port(port).go_to_by(packet_vni(), chains));
+        let lookup = direction.lookup_chain(port);
+        let chains = (vnis.iter()).map(|vni| (vni_bytes(*vni), direction.tunnel_chain(port, *vni)));
+        transaction.add_chain(&lookup).flush_chain(&lookup);
+        transaction.add_rule(&lookup, Rule::new().go_to_by(packet_vni(), chains.clone()));
+        // The lookup can miss while these rules are replaced.
+        for (vni, chain) in chains {
+            transaction.add_rule(
+                &lookup,
+                Rule::new().if_equal(packet_vni(), vni).go_to(chain),
+            );
+        }
+        transaction.add_rule(&base, to_port(port).go_to(lookup));
     }
 }
 
@@ -294,7 +305,8 @@ pub(super) async fn read_filters(
         .collect();
     let set_count = 2 * filters.len();
     let flat = set_count + 2 * encrypted_count(&filters);
-    let indexed = flat + lookups(&filters).len();
+    let of_lookups = lookups(&filters).into_values().map(|vnis| 2 + vnis.len());
+    let indexed = flat + of_lookups.sum::<usize>();
     let found = table.rule_count().await?;
     let is_complete = match layout {
         Some(RuleLayout::Indexed) => found == indexed,

@@ -83,6 +83,11 @@ impl GuardSettings {
     fn tunnel_ports(&self) -> BTreeSet<u16> {
         self.tunnels.values().map(|(_, port)| *port).collect()
     }
+
+    /// Returns the number of rules that depend on the tunnels: a lookup for each port, and one rule for each tunnel.
+    fn tag_count(&self) -> usize {
+        self.tunnel_ports().len() + self.tunnels.len()
+    }
 }
 
 impl TunnelGuard {
@@ -243,8 +248,7 @@ impl TunnelGuard {
             Some(before) => {
                 rules::replace_tags(&mut transaction, desired);
                 transaction.commit().await?;
-                Ok(before.rule_count - before.settings.tunnel_ports().len()
-                    + desired.tunnel_ports().len())
+                Ok(before.rule_count - before.settings.tag_count() + desired.tag_count())
             }
             None => {
                 rules::replace_table(&mut transaction, desired);

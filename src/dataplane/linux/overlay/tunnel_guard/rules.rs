@@ -75,20 +75,39 @@ pub(super) fn replace_table(transaction: &mut Transaction<'_>, settings: &GuardS
     (transaction.add_chain(&UPLINK)).add_rule(&UPLINK, to_neighbour.count().drop());
     transaction.add_chain(&TAGS);
     replace_tags(transaction, settings);
+    for port in settings.all_ports() {
+        let to_port = like_vxlan()
+            .if_equal(operand::packet_type(), [libc::PACKET_HOST])
+            .if_equal(operand::destination_port(), port);
+        transaction.add_rule(&TAGS, to_port.go_to(tags_of_port(port)));
+    }
+    transaction.add_rule(&TAGS, to_tunnel().set_priority(tag(NetworkId::CLUSTER)));
 }
 
 /// Sets `meta priority` of each packet to the tag of the network with its VNI. The decapsulated frames inherit the priority.
 pub(super) fn replace_tags(transaction: &mut Transaction<'_>, settings: &GuardSettings) {
-    transaction.flush_chain(&TAGS);
-    for port in settings.tunnel_ports() {
+    for port in settings.all_ports() {
+        let chain = tags_of_port(port);
+        transaction.add_chain(&chain).flush_chain(&chain);
         let tunnels = settings.tunnels.iter().filter(|(_, (_, of))| *of == port);
-        let tags = tunnels.map(|(vni, (network, _))| (vni_bytes(*vni), tag(*network)));
-        let to_port = like_vxlan()
-            .if_equal(operand::packet_type(), [libc::PACKET_HOST])
-            .if_equal(operand::destination_port(), port);
-        transaction.add_rule(&TAGS, to_port.set_priority_by(packet_vni(), tags).accept());
+        let tags: Vec<_> = tunnels
+            .map(|(vni, (network, _))| (vni_bytes(*vni), tag(*network)))
+            .collect();
+        if !tags.is_empty() {
+            let lookup = Rule::new().set_priority_by(packet_vni(), tags.iter().copied());
+            transaction.add_rule(&chain, lookup.accept());
+        }
+        // The lookup can miss while these rules are replaced.
+        for (vni, tag) in tags {
+            let of_tunnel = Rule::new().if_equal(packet_vni(), vni);
+            transaction.add_rule(&chain, of_tunnel.set_priority(tag).accept());
+        }
+        transaction.add_rule(&chain, Rule::new().set_priority(tag(NetworkId::CLUSTER)));
     }
-    transaction.add_rule(&TAGS, to_tunnel().set_priority(tag(NetworkId::CLUSTER)));
+}
+
+fn tags_of_port(port: u16) -> Chain {
+    Chain::regular(format!("tags-port{port}"))
 }
 
 /// Replaces the table of a network's bridge: it drops frames from a tunnel that have the tag of another network.
