@@ -19,6 +19,7 @@ use crate::{
         kernel::namespace,
         nft::{
             Address, Chain, Hook, InterfaceName, Protocol, Rule, Set, Table, TableFamily,
+            Transaction,
             operand::{self, constant},
             port_key,
             tcp_flag::SYN,
@@ -159,33 +160,58 @@ impl HostRules {
     }
 
     async fn install_guard(&self, table: &Table) -> io::Result<usize> {
+        let links = Set::new("links");
         let mut transaction = table.transaction();
-        transaction.reset_table().add_chain(&FORWARD);
-        for (name, link) in &self.links {
-            let interface = InterfaceName::new(name);
-            let from_link = || Rule::new().if_equal(operand::input_interface(), interface);
-            let to_link = Rule::new().if_equal(operand::output_interface(), interface);
-            transaction.add_rule(&FORWARD, from_link().drop());
-            transaction.add_rule(&FORWARD, to_link.drop());
-            let Some(allowed) = &link.allowed else {
-                continue;
-            };
-            let known = KNOWN_CONNECTIONS
-                .map(|state| from_link().if_equal(operand::connection_state(), state));
-            let icmp = ALLOWED_ICMP.map(|(family, kind)| from_link().if_icmp(family, kind));
-            let ports = allowed.iter().map(|port| {
-                let (protocol, number) = port_key(*port);
-                let of_protocol = from_link().if_equal(operand::protocol(), protocol);
-                of_protocol.if_equal(operand::destination_port(), number)
-            });
-            transaction.add_chain(&INPUT);
-            for rule in known.into_iter().chain(icmp).chain(ports) {
-                transaction.add_rule(&INPUT, rule.accept());
-            }
-            transaction.add_rule(&INPUT, from_link().drop());
+        transaction
+            .reset_table()
+            .add_chain(&FORWARD)
+            .add_set(&links);
+        transaction.add_elements(
+            &links,
+            self.links.keys().map(|name| InterfaceName::new(name)),
+        );
+        for interface in [operand::input_interface(), operand::output_interface()] {
+            transaction.add_rule(&FORWARD, Rule::new().if_in(interface, &links).drop());
+        }
+        if self.links.values().any(|link| link.allowed.is_some()) {
+            self.restrict_input(&mut transaction);
         }
         transaction.commit().await?;
         Ok(transaction.rule_count())
+    }
+
+    /// Adds the rules of the links with allowed ports. Their number is constant, because each packet to the host passes them.
+    fn restrict_input(&self, transaction: &mut Transaction<'_>) {
+        let restricted = Set::new("restricted");
+        let open_ports = Set::new("open_ports");
+        transaction.add_set(&restricted).add_set(&open_ports);
+        for (name, link) in &self.links {
+            if let Some(allowed) = &link.allowed {
+                let interface = InterfaceName::new(name);
+                let ports = allowed.iter().map(|port| port_key(*port));
+                let ports = ports.map(|(protocol, number)| ((interface, protocol), number));
+                transaction.add_elements(&restricted, [interface]);
+                transaction.add_elements(&open_ports, ports);
+            }
+        }
+        let of_others = Rule::new().if_not_in(operand::input_interface(), &restricted);
+        let known =
+            KNOWN_CONNECTIONS.map(|state| Rule::new().if_equal(operand::connection_state(), state));
+        let icmp = ALLOWED_ICMP.map(|(family, kind)| Rule::new().if_icmp(family, kind));
+        let key = operand::input_interface()
+            .and(operand::protocol())
+            .and(operand::destination_port());
+        let to_open_port = Rule::new().if_in(key, &open_ports);
+        transaction.add_chain(&INPUT);
+        for rule in [of_others]
+            .into_iter()
+            .chain(known)
+            .chain(icmp)
+            .chain([to_open_port])
+        {
+            transaction.add_rule(&INPUT, rule.accept());
+        }
+        transaction.add_rule(&INPUT, Rule::new().drop());
     }
 
     async fn install_ports<A: Address + Copy>(

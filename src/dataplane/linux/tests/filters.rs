@@ -84,21 +84,103 @@ fn packet_passes_as_many_rules_with_200_networks_as_with_one() {
                 .unwrap();
             kernel.guard.set_tunnel(id, vni, Some(4789)).await;
             if [1, 200].contains(&network) {
-                let chains = [
-                    ("weft", "input"),
-                    ("weft", "output"),
-                    ("weft", "input-vni4096-port4789"),
-                    ("weft-guard", "tags"),
+                // Each pair is a chain, and a part of the rule at which a packet of the last network leaves it.
+                let tunnel = format!("vni{vni}-port4789");
+                let way = [
+                    ("weft input", "goto input-port4789"),
+                    ("weft input-port4789", &tunnel),
+                    (&format!("weft input-{tunnel}"), "ip6 saddr"),
+                    ("weft output", "goto output-port4789"),
+                    ("weft output-port4789", &tunnel),
+                    ("weft-guard tags", "goto tags-port4789"),
+                    ("weft-guard tags-port4789", &format!("7000:{network:x}0")),
                 ];
-                counts.push(chains.map(|(table, chain)| {
-                    let listed = nft(&["--handle", "list", "chain", "inet", table, chain]);
+                counts.push(way.map(|(chain, exit)| {
+                    let listed = nft(&["--handle", &format!("list chain inet {chain}")]);
                     let lines = listed.lines().filter(|line| line.contains("# handle"));
-                    lines.filter(|line| line.starts_with("\t\t")).count()
+                    let mut rules = lines.filter(|line| line.starts_with("\t\t"));
+                    rules.position(|rule| rule.contains(exit))
                 }));
             }
         }
 
-        assert_eq!(counts, [[1, 1, 3, 2]; 2]);
+        assert_eq!(counts, [[0, 0, 2, 0, 0, 0, 0].map(Some); 2]);
+    });
+}
+
+#[test]
+#[ignore = "needs root and nft"]
+fn host_has_as_many_rules_in_200_networks_as_in_one() {
+    in_a_namespace(async |_place| {
+        let link = HostLink {
+            allowed: Some(["tcp/9100".parse().unwrap()].into()),
+            ..HostLink::default()
+        };
+        let mut rules = HostRules::default();
+        let mut counts = Vec::new();
+
+        for networks in [1, 200] {
+            let links = (0..networks).map(|number| (format!("weft-n{number}"), link.clone()));
+            rules.set(links.collect(), &Arc::default()).await.unwrap();
+            counts.push(rules.count().await.unwrap());
+        }
+
+        assert_eq!(counts, [(11, 11); 2]);
+        let saved = nft(&["list", "table", "inet", "weft-host"]);
+        assert!(saved.contains("\"weft-n199\" . tcp . 9100"), "{saved}");
+        nft(&[&format!("delete table inet weft-host\n{saved}")]);
+    });
+}
+
+#[test]
+#[ignore = "needs root and nft"]
+fn packets_keep_their_filter_and_their_tag_while_networks_are_added() {
+    in_a_namespace(async |place| {
+        let kernel = open(&place).await;
+        let local = IpAddr::from([127, 0, 0, 1]);
+        kernel.start_guard(Vtep(local)).await.unwrap();
+        let add = async |network: u32, members: &[Vtep]| {
+            let allowlist = VtepAllowlist {
+                port: 4789,
+                members: members.iter().copied().collect(),
+                is_encrypted: false,
+            };
+            let (id, vni) = (NetworkId(network), vni(4095 + network));
+            let set = kernel.allowlists.set(id, vni, Some(allowlist)).await;
+            set.unwrap();
+            kernel.guard.set_tunnel(id, vni, Some(4789)).await;
+        };
+        add(1, &[Vtep(local)]).await;
+        add(2, &[]).await;
+        nft(&[
+            "add table inet seen; add counter inet seen tagged; add counter inet seen others
+            add chain inet seen last { type filter hook input priority 320; }
+            add rule inet seen last @th,96,24 4096 meta priority 7000:10 counter name tagged accept
+            add rule inet seen last udp dport 4789 counter name others",
+        ]);
+        let up = std::process::Command::new("ip")
+            .args(["link", "set", "lo", "up"])
+            .status();
+        assert!(up.unwrap().success());
+        let socket = std::net::UdpSocket::bind((local, 4789)).unwrap();
+        let (_running, stopped) = std::sync::mpsc::channel::<()>();
+        std::thread::spawn(move || {
+            while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+                for vni in [0, 1] {
+                    let header = [8, 0, 0, 0, 0, 0x10, vni, 0];
+                    socket.send_to(&header, (local, 4789)).unwrap();
+                }
+            }
+        });
+
+        for network in 3..=200 {
+            add(network, &[]).await;
+        }
+
+        let [tagged, others] =
+            ["tagged", "others"].map(|name| nft(&["list counter inet seen", name]));
+        assert!(!tagged.contains("packets 0 "), "{tagged}");
+        assert!(others.contains("packets 0 "), "{others}");
     });
 }
 
@@ -115,7 +197,7 @@ fn rules_of_release_0_2_0_are_indexed_at_the_start_and_can_be_saved_and_loaded()
             .await
             .unwrap();
 
-        let tags = nft(&["list", "chain", "inet", "weft-guard", "tags"]);
+        let tags = nft(&["list", "chain", "inet", "weft-guard", "tags-port4789"]);
         assert!(
             tags.contains("map { 4096 : 7000:10, 4097 : 7000:20 }"),
             "{tags}"
@@ -140,7 +222,8 @@ fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
         for line in [
             "elements = { 192.0.2.1, 192.0.2.2 }",
             "type filter hook input priority filter - 10; policy accept;",
-            "udp dport 4789 @th,96,24 vmap { 4096 : goto input-vni4096-port4789 }",
+            "udp dport 4789 goto input-port4789",
+            "@th,96,24 vmap { 4096 : goto input-vni4096-port4789 }",
             "ip saddr != @n1-vni4096-port4789-ip4 counter packets 0 bytes 0 drop",
         ] {
             assert!(before.contains(line), "{line}: {before}");
