@@ -177,6 +177,9 @@ impl Daemon {
             .clone()
             .any(|other| other.state != MemberStatus::Left);
         let earlier = paths::earlier_plan(own_socket, store.directory(), &remembered);
+        if advertised.is_fixed() {
+            dialer.set_fixed_address(advertised.address.ip());
+        }
         dialer.set_routes(&earlier);
         let mut history = store.path_history()?;
         history.retain(|node| paths::is_remembered(&remembered, *node));

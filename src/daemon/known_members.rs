@@ -154,17 +154,18 @@ impl MemberSearch {
         let routes = routes.chain(plan.known_addresses.values().copied());
         addresses.extend(routes.take(CONCURRENT_REQUESTS_MAX));
         addresses.retain(|address| !self.advertised.reaches_this_daemon(*address));
-        let found = addresses.into_iter().map(async |addr| {
-            Some((
-                self.dialer.tls().node_at(addr, ANSWER_WITHIN).await.ok()?,
-                addr,
-            ))
-        });
+        let found =
+            (addresses.into_iter()).map(async |addr| Some((self.node_at(addr).await?, addr)));
         Ok(join_all(found.collect::<Vec<_>>())
             .await
             .into_iter()
             .flatten()
             .collect())
+    }
+
+    async fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
+        self.dialer.check_route(addr).ok()?;
+        self.dialer.tls().node_at(addr, ANSWER_WITHIN).await.ok()
     }
 
     /// Returns the next few addresses at which members were last seen. Another member may have one of them now, or the former
@@ -193,7 +194,7 @@ impl MemberSearch {
         alive: &BTreeSet<NodeId>,
         addr: SocketAddr,
     ) -> Option<(SocketAddr, Vec<MemberUpdate>)> {
-        let there = self.dialer.tls().node_at(addr, ANSWER_WITHIN).await.ok()?;
+        let there = self.node_at(addr).await?;
         if alive.contains(&there) {
             return None;
         }

@@ -378,6 +378,7 @@ impl EventLoop {
         }
         while let Some(outgoing) = self.node.poll_port_transmit() {
             if !self.dialer.is_muted()
+                && !self.dialer.is_misrouted(outgoing.transmit.to)
                 && let Err(error) = self.path_sockets.send(&outgoing)
             {
                 tracing::trace!(to = %outgoing.transmit.to, %error, "datagram not sent");
@@ -424,6 +425,7 @@ impl EventLoop {
             let tunnel = (self.path_sockets.tunnel()).filter(|_| is_in_tunnel(transmit.to));
             let socket = tunnel.unwrap_or(&self.socket);
             if !self.dialer.is_muted()
+                && !self.dialer.is_misrouted(transmit.to)
                 && let Err(error) = (self.reply_sources)
                     .send(socket, &transmit.datagram, transmit.to)
                     .await

@@ -16,6 +16,7 @@ mod lists;
 mod members;
 mod path_sockets;
 mod paths;
+mod private_link;
 mod reply_sources;
 mod retry_log;
 mod sockets;

@@ -64,6 +64,11 @@ impl Advertised {
         self.fixed_by == Some("--advertise")
     }
 
+    /// Returns whether a setting names the address.
+    pub(super) fn is_fixed(&self) -> bool {
+        self.fixed_by.is_some()
+    }
+
     pub(super) fn listening(&self) -> SocketAddr {
         self.listening
     }

@@ -325,7 +325,7 @@ impl AddressMonitor {
     }
 
     fn is_automatic(&self) -> bool {
-        self.advertised.fixed_by.is_none()
+        !self.advertised.is_fixed()
     }
 
     fn unreachable(&self, source: IpAddr) -> AddressFinding {

@@ -4,10 +4,10 @@ use std::{
     collections::BTreeMap,
     future::poll_fn,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     pin::pin,
     sync::{
-        Arc, PoisonError,
+        Arc, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -24,9 +24,12 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 
 use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expired_alert};
-use crate::core::{
-    model::NodeId,
-    paths::{PathHistory, PathPlan},
+use crate::{
+    core::{
+        model::NodeId,
+        paths::{PathHistory, PathPlan},
+    },
+    private_link::PrivateLink,
 };
 
 /// Minimum interval between log lines about a rejected certificate.
@@ -45,6 +48,7 @@ struct DialerState {
     pool: Arc<Mutex<ConnectionPool>>,
     is_muted: AtomicBool,
     routes: watch::Sender<StreamRoutes>,
+    private_link: OnceLock<PrivateLink>,
     /// When a rejected certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
     /// One semaphore for each service, so that slow proposals cannot block the leader's heartbeats.
@@ -87,6 +91,7 @@ impl Dialer {
                 pool,
                 is_muted: AtomicBool::new(false),
                 routes: watch::Sender::default(),
+                private_link: OnceLock::new(),
                 logged_at: Mutex::default(),
                 permits: Service::ALL.map(|_| Semaphore::new(limits.calls)),
                 _reaper: reaper,
@@ -153,6 +158,7 @@ impl Dialer {
         deadline: Duration,
     ) -> Result<Bytes, StreamError> {
         self.check_unmuted(addr)?;
+        self.check_route(addr)?;
         let tls = &self.shared.tls;
         let call = async {
             let opened =
@@ -175,6 +181,30 @@ impl Dialer {
     #[doc(hidden)]
     pub fn set_foreign(&self, history: &PathHistory) {
         (self.shared.routes).send_modify(|routes| routes.foreign.clone_from(&history.foreign));
+    }
+
+    /// Sets the advertised address, if a setting names it. Any other node looks for the members from all its addresses.
+    #[doc(hidden)]
+    pub fn set_fixed_address(&self, address: IpAddr) {
+        if let Some(link) = PrivateLink::new(address) {
+            self.shared.private_link.get_or_init(|| link);
+        }
+    }
+
+    /// Fails if a packet to a private address would go to the Internet, because the private network of this host is down.
+    #[doc(hidden)]
+    pub fn check_route(&self, addr: SocketAddr) -> Result<(), StreamError> {
+        if (self.shared.private_link.get()).is_some_and(|link| link.check_route(addr.ip())) {
+            let source =
+                io::Error::other("the interface with the private address of this node is down");
+            return Err(StreamError::Unreachable { addr, source });
+        }
+        Ok(())
+    }
+
+    /// The same for a datagram. It makes no system call until [`Self::check_route`] has failed.
+    pub(crate) fn is_misrouted(&self, to: SocketAddr) -> bool {
+        (self.shared.private_link.get()).is_some_and(|link| link.is_misrouted(to.ip()))
     }
 
     /// Returns the address at which a member with this advertised one is called; `None` if it has none now.
@@ -289,12 +319,10 @@ impl Dialer {
         let (to, addr) = peer;
         let name = shared.tls.server_name(to);
         let counters = shared.tls.counters();
-        let mut open = pin!(Connection::open(
-            addr,
-            shared.tls.connector(),
-            name,
-            counters
-        ));
+        let mut open = pin!(async {
+            self.check_route(addr)?;
+            Connection::open(addr, shared.tls.connector(), name, counters).await
+        });
         // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
         let opened = poll_fn(|context| {
             let _entered = shared.runtime.enter();

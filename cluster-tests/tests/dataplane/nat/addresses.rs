@@ -170,6 +170,35 @@ async fn servers_use_public_addresses_only_while_their_private_link_is_down() ->
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
+async fn server_without_its_private_link_sends_no_private_address_outside() -> anyhow::Result<()> {
+    const OBSERVED_FOR: Duration = Duration::from_secs(8);
+    let [first, second] = [0, 1];
+    let mut cluster = Cluster::start_in(WEFT, &[Site::ServerPair], 2).await?;
+    let private = cluster[second].address();
+    cluster.host(first)?.shell("ip link set u1 down")?;
+    cluster[first]
+        .restart_with(std::path::Path::new(WEFT))
+        .await?;
+    until_printed(&cluster, first, "members", "down").await?;
+    let provider = cluster.site(first)?.provider();
+    let to_private = format!("ip daddr {}", private.ip());
+    // The kernel still retransmits on the connections from before, ever more rarely.
+    let connections = PacketRule::counting(provider, &format!("{to_private} tcp flags syn"))?;
+    let datagrams = PacketRule::counting(provider, &format!("{to_private} meta l4proto udp"))?;
+
+    tokio::time::sleep(OBSERVED_FOR).await;
+
+    let counts = [connections.packets()?, datagrams.packets()?];
+    ensure!(counts == [0, 0], "{counts:?}");
+    // The counter does detect such a datagram.
+    let socket = cluster.host(first)?.udp([0, 0, 0, 0].into())?;
+    socket.send_to(b"control", private).await?;
+    datagrams.until_packets(1).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
 async fn relay_that_advertises_ipv6_connects_a_home_with_only_ipv4() -> anyhow::Result<()> {
     connect_through_other_family(Family::V6).await
 }
