@@ -241,7 +241,8 @@ impl PathSelector {
             LEAVE_IPV4_AT
         };
         let other = (self.candidates.iter())
-            .find(|path| path.is_confirmed() && path.address.is_ipv6() != is_ipv6);
+            .filter(|path| path.is_confirmed() && path.address.is_ipv6() != is_ipv6)
+            .min_by_key(|path| path.relay.is_some());
         if let Some(other) = other.filter(|_| self.failed_handshakes >= limit) {
             self.set_selected(other.address);
         }
@@ -387,7 +388,7 @@ impl PathSelector {
 
     fn select(&mut self, now: Instant) {
         let paths = || self.candidates.iter();
-        let best = paths()
+        let best = (self.selected().into_iter().chain(paths()))
             .find(|path| path.relay.is_none() && path.is_confirmed())
             .or(self.selected().filter(|selected| selected.is_working()))
             .or_else(|| paths().find(|path| path.is_confirmed()));

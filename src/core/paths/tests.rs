@@ -141,6 +141,24 @@ fn node_follows_a_member_that_stays_in_ipv6() {
 }
 
 #[test]
+fn node_with_a_punched_path_in_each_family_keeps_the_other_one() {
+    let punched = ["[2001:db8::2]:61000".parse().unwrap(), LISTED];
+    let mut selector = with_both_families([RELAY_V6, address(OTHER)]);
+    for source in punched {
+        selector.handle_probe(at(0), source, false, false);
+        selector.update(at(0));
+        selector.handle_answer(at(0), source);
+        selector.update(at(0));
+    }
+    assert_eq!(selector.redirect().unwrap().path, punched[0]);
+
+    (0..3).for_each(|_| selector.handle_failed_handshake());
+    selector.update(at(0));
+
+    assert_eq!(selector.redirect().unwrap().path, punched[1]);
+}
+
+#[test]
 fn listed_address_is_called_when_a_member_is_down_just_after_a_check() {
     let mut paths = with_checked_member();
     let members = with_member_down();

@@ -1,7 +1,7 @@
 //! The functions of Weft between two hosts that need a relay.
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Observation, Sandbox, Site, until};
+use cluster_tests::cluster::{Cluster, Observation, PacketRule, Sandbox, Site, Underlay, until};
 
 use super::{
     HOME, OFFICE, OUTSIDER, RELAY, connect_homes, start_relayed, until_healthy, until_printed,
@@ -11,6 +11,24 @@ use crate::{
     encryption::{tcp_connection, transfer},
     servers::{Backend, addresses, connect, echo, failure, set_labels, until_served_by, weft},
 };
+
+pub(super) const SECOND_RELAY: usize = 3;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn pair_changes_its_family_if_only_the_probes_pass() -> anyhow::Result<()> {
+    let cluster = start_with_a_relay_in_each_family(WEFT).await?;
+    let (home, office) = connect_homes(&cluster).await?;
+
+    // The types of WireGuard's handshakes and data.
+    let wireguard = "udp dport 9338 @th,64,32 { 0x01000000, 0x02000000, 0x04000000 }";
+    let dropped = PacketRule::dropping(cluster.host(RELAY)?, wireguard)?;
+
+    dropped.until_packets(1).await?;
+    cluster.until_path(HOME, OFFICE, "relayed by n4").await?;
+    home.until_reaches(&office).await?;
+    cluster.end().await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
@@ -215,4 +233,35 @@ async fn rotate_keys(cluster: &Cluster) -> anyhow::Result<()> {
         .await?;
     }
     Ok(())
+}
+
+/// The homes have both families, and use the first relay, which advertises IPv6.
+pub(super) async fn start_with_a_relay_in_each_family(program: &str) -> anyhow::Result<Cluster> {
+    let sites = [
+        Site::Public,
+        Site::with_random_ports(1),
+        Site::with_random_ports(2),
+        Site::Public,
+    ];
+    let mut cluster = Cluster::empty_on(program, Underlay::with_sites(&sites)?)?;
+    let mut v6 = Vec::new();
+    for _ in &sites {
+        let at = cluster.add()?;
+        cluster[at].listen_by_default();
+        v6.push(cluster.site(at)?.add_ipv6()?);
+    }
+    // The firewalls for IPv6 could be punched.
+    (cluster.site(HOME)?).block(&format!("ip6 daddr {}", v6[OFFICE]))?;
+    cluster[RELAY].set("WEFT_ADVERTISE", &v6[RELAY].to_string());
+    cluster.init_at(RELAY).await?;
+    for at in [HOME, OFFICE] {
+        cluster.begin_join_through(at, RELAY, v6[RELAY]).await?;
+        cluster[at].until_ready().await?;
+    }
+    cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
+    let second = cluster.site(SECOND_RELAY)?.public_address();
+    cluster[SECOND_RELAY].set("WEFT_ADVERTISE", &second.to_string());
+    (cluster.begin_join_through(SECOND_RELAY, RELAY, v6[RELAY])).await?;
+    cluster[SECOND_RELAY].until_ready().await?;
+    Ok(cluster)
 }

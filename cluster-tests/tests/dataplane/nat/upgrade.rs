@@ -3,9 +3,13 @@
 use std::path::Path;
 
 use anyhow::Context;
-use cluster_tests::cluster::{Cluster, PacketRule, Release, Site, Underlay};
+use cluster_tests::cluster::{Cluster, PacketRule, Release, Site};
 
-use super::{HOME, OFFICE, RELAY, connect_homes, until_all_answer, until_healthy};
+use super::{
+    HOME, OFFICE, RELAY, connect_homes,
+    relayed::{SECOND_RELAY, start_with_a_relay_in_each_family},
+    until_all_answer, until_healthy,
+};
 use crate::{Traffic, WEFT, join};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,34 +47,9 @@ async fn upgrade_and_rollback_lose_no_relayed_packets() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and the program of the previous release"]
 async fn mixed_pair_keeps_one_family_with_a_relay_in_each() -> anyhow::Result<()> {
-    const SECOND_RELAY: usize = 3;
     let previous = Release::PREVIOUS.program()?;
-    let sites = [
-        Site::Public,
-        Site::with_random_ports(1),
-        Site::with_random_ports(2),
-        Site::Public,
-    ];
-    let mut cluster = Cluster::empty_on(&previous, Underlay::with_sites(&sites)?)?;
-    let mut v6 = Vec::new();
-    for _ in &sites {
-        let at = cluster.add()?;
-        cluster[at].listen_by_default();
-        v6.push(cluster.site(at)?.add_ipv6()?);
-    }
-    // The firewalls for IPv6 could be punched.
-    (cluster.site(HOME)?).block(&format!("ip6 daddr {}", v6[OFFICE]))?;
-    cluster[RELAY].set("WEFT_ADVERTISE", &v6[RELAY].to_string());
-    cluster.init_at(RELAY).await?;
-    for at in [HOME, OFFICE] {
-        cluster.begin_join_through(at, RELAY, v6[RELAY]).await?;
-        cluster[at].until_ready().await?;
-    }
-    cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
+    let mut cluster = start_with_a_relay_in_each_family(&previous).await?;
     let second = cluster.site(SECOND_RELAY)?.public_address();
-    cluster[SECOND_RELAY].set("WEFT_ADVERTISE", &second.to_string());
-    (cluster.begin_join_through(SECOND_RELAY, RELAY, v6[RELAY])).await?;
-    cluster[SECOND_RELAY].until_ready().await?;
     let (home, office) = connect_homes(&cluster).await?;
     let traffic = Traffic::start(&home, &office)?;
     until_all_answer(&cluster, HOME).await?;
