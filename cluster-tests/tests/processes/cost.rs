@@ -52,6 +52,34 @@ async fn empty_networks_cost_at_most_two_signature_checks_for_each_node() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()> {
+    const NODES: usize = 20;
+    const LAST: usize = NODES - 1;
+    let mut cluster = Cluster::start(WEFT, NODES).await?;
+    for network in ["a", "b", "c", "d"] {
+        cluster.create_network(0, network).await?;
+        for at in [1, 5, 9, LAST] {
+            succeed(
+                &cluster[at],
+                &format!("table put {network} t n{at} value --wait"),
+            )
+            .await?;
+        }
+    }
+
+    cluster[LAST].restart_with(Path::new(WEFT)).await?;
+    for network in ["a", "b", "c", "d"] {
+        succeed(&cluster[LAST], &format!("network inspect {network} --wait")).await?;
+    }
+
+    let status = cluster[LAST].client().status().await?;
+    let dialed = status.counters["stream_connections_dialed_total"];
+    assert!(dialed <= 12, "{dialed}");
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of the previous release"]
 async fn rolled_back_node_reaches_the_nodes_without_entries() -> anyhow::Result<()> {
     let previous = Release::PREVIOUS.program()?;

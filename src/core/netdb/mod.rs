@@ -399,7 +399,9 @@ impl NetDb {
         self.store.handle_members_up(now, returned);
         self.query_returned_owners(now);
         // Only ring neighbours send it a digest: if all nodes did, n nodes starting together would cause n² digests.
-        let networks = self.store.networks();
+        // The cluster scope stands for the listed networks. Each has another ring, and the member syncs with each sender.
+        let mut networks = self.store.networks();
+        networks.retain(|network| !self.store.owners().is_listed(*network));
         let (sync, mut parts) = self.sync_parts();
         for &(node, _) in returned {
             parts.gossip.set_checking(node, false);

@@ -124,6 +124,22 @@ fn slight_packet_loss_is_repaired_without_digests_once_it_is_known() {
 }
 
 #[test]
+fn slight_packet_loss_is_repaired_within_two_digests_while_many_nodes_write() {
+    let mut world = cluster(11);
+    world.links.loss = 0.002;
+
+    for number in 0..200 {
+        write_and_expect(&mut world, number * 7 % NODES);
+        world.run_for(Duration::from_millis(25));
+    }
+    let took = world.run_until(STEP, secs(10), |world| world.observer.pending() == 0);
+
+    let slowest = world.observer.all().longest();
+    assert!(took.is_some());
+    assert!(slowest < Some(secs(2)), "{slowest:?}");
+}
+
+#[test]
 fn partition_is_detected_soon_and_causes_few_syncs() {
     let mut world = cluster(5);
     let syncs = |world: &World| -> u64 {
@@ -249,15 +265,18 @@ fn share_two_cores(world: &mut World) {
 /// Writes single entries, each on another node. Returns the longest time until all nodes showed one.
 fn write_on_some(world: &mut World) -> Option<Duration> {
     for number in 0..WRITES {
-        let writer = number * 7 % NODES;
-        let (address, value) = world.draw_entry(NETWORK);
-        let others = (0..NODES).filter(|at| *at != writer);
-        let awaited = (address.clone(), Some(value.clone()));
-        world.observer.expect(world.now(), awaited, others);
-        world.put(writer, address, value);
+        write_and_expect(world, number * 7 % NODES);
         world.run_for(WRITE_EVERY);
     }
     world.observer.all().longest()
+}
+
+fn write_and_expect(world: &mut World, writer: usize) {
+    let (address, value) = world.draw_entry(NETWORK);
+    let others = (0..NODES).filter(|at| *at != writer);
+    let awaited = (address.clone(), Some(value.clone()));
+    world.observer.expect(world.now(), awaited, others);
+    world.put(writer, address, value);
 }
 
 /// Separates two halves. Returns the time until each node has marked the other half down.

@@ -279,7 +279,7 @@ impl Owners {
     pub(crate) fn is_attached(&self, node: NodeId, network: NetworkId) -> bool {
         self.owners.get(&node).is_some_and(|owner| {
             let is_implicit =
-                || self.listed.contains(&network) && owner.has_attachment(NetworkId::CLUSTER);
+                || self.is_listed(network) && owner.has_attachment(NetworkId::CLUSTER);
             owner.may_write(network) || (owner.life == Liveness::Alive && is_implicit())
         })
     }
@@ -295,6 +295,10 @@ impl Owners {
     /// Returns whether another node can have entries in `network`.
     pub(crate) fn has_other_writer(&self, network: NetworkId) -> bool {
         self.writers(network).any(|node| node != self.me)
+    }
+
+    pub(crate) fn is_listed(&self, network: NetworkId) -> bool {
+        self.listed.contains(&network)
     }
 
     /// Sets whether a network is listed.
