@@ -45,7 +45,7 @@ const REPORT_WITHIN: Duration = Duration::from_secs(15);
 /// Number of members that a starting node asks for the leader's answer, and the delay between these requests.
 const ASKED_MAX: usize = 8;
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Number of members that know no leader at which an attempt ends.
+/// Number of members that know no leader at which an attempt ends, unless it can ask all members.
 const UNKNOWN_MAX: usize = 2;
 /// Number of attempts that go to the nearest members. Later ones go to random members, which may be in another part of the cluster.
 const NEAR_ATTEMPTS: usize = 6;
@@ -307,6 +307,8 @@ impl Restores {
             None if received.position == 0 || self.raft.status().voters == [node] => Vec::new(),
             None => self.members_to_ask(attempt).await?,
         };
+        // Only a restored voter itself may know that it leads. In a small cluster, it is among these peers.
+        let asks_all = peers.len() < ASKED_MAX;
         let request = &MemberRequest::Compare(node, received);
         let answers = (0..).zip(peers).map(|(turn, peer)| async move {
             sleep(ASK_EVERY * turn).await;
@@ -322,7 +324,7 @@ impl Restores {
         });
         let mut answers: FuturesUnordered<_> = answers.collect();
         let mut unknown = 0;
-        while unknown < UNKNOWN_MAX
+        while (asks_all || unknown < UNKNOWN_MAX)
             && let Some(answer) = answers.next().await
         {
             match answer {
