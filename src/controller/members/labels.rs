@@ -74,6 +74,7 @@ impl MemberDirectory {
             }
             tracing::info!(labels = %after, "labels of this node changed");
             *kept = Some(after.clone());
+            self.context.readiness().send_early_write().await?;
         }
         Ok(after)
     }

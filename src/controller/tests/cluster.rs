@@ -60,6 +60,8 @@ pub(super) struct TestCluster {
     requests: u128,
     /// Labels for nodes that are started from now on.
     pub(super) labels: Labels,
+    /// Whether a node holds its entries until it is ready, as a daemon does.
+    pub(super) holds_entries: bool,
 }
 
 impl TestCluster {
@@ -74,6 +76,7 @@ impl TestCluster {
             allocator: Allocator::default(),
             requests: 0,
             labels: Labels::default(),
+            holds_entries: false,
         };
         this.agree(Action::Genesis {
             cluster,
@@ -256,6 +259,9 @@ impl TestCluster {
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let (handle, _ended) =
             runtime::start(config, sockets.udp, dialer.clone(), &tasks, stop.clone());
+        if self.holds_entries {
+            handle.begin_start().await.unwrap();
+        }
         let (raft, updates) = Raft::start(RaftConfig {
             node: id,
             store: store.clone(),

@@ -46,6 +46,28 @@ async fn changed_labels_are_published_and_survive_a_restart() {
 }
 
 #[tokio::test]
+async fn change_during_a_long_start_is_sent_at_once() {
+    let mut cluster = TestCluster::new();
+    cluster.holds_entries = true;
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
+    super::join(&a, "web").await;
+    a.stop().await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    // The start needs this lock to restore the endpoint.
+    let _lock = a.controller.locks.lock(network.id).await;
+    b.connect(&a).await;
+
+    let changed = a.controller.members.change_labels(changes(&["zone=b"]));
+    changed.await.unwrap();
+
+    b.until(NetworkId::CLUSTER, "labels", |nodes| nodes == 1)
+        .await;
+}
+
+#[tokio::test]
 async fn labels_are_changed_atomically() {
     let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = cluster.start(1, &disk, Spy::new().0).await;
