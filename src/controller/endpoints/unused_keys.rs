@@ -110,7 +110,11 @@ fn label_warnings(
     networks: &BTreeMap<String, NetworkId>,
 ) -> impl Iterator<Item = NodeFault> {
     let endpoint = &stored.record;
-    let labels = record(stored, CONTAINER_LABELS).unwrap_or_default();
+    // The index avoids a search through the entries of a driver, which can be many.
+    let (table, key) = (CONTAINER_LABELS.name(), CONTAINER_LABELS.key(&endpoint.id));
+    let may_have_labels = !stored.joined || own.publishes(endpoint.network, &table, &key);
+    let labels = may_have_labels.then(|| record(stored, CONTAINER_LABELS));
+    let labels = labels.flatten().unwrap_or_default();
     labels.into_iter().filter_map(move |(key, value)| {
         let (key, effect) = if key == keys::OTHER_NETWORK {
             let named = match networks.get(&value) {
