@@ -56,9 +56,8 @@ async fn empty_networks_cost_at_most_two_signature_checks_for_each_node() -> any
 async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()> {
     const NODES: usize = 20;
     const LAST: usize = NODES - 1;
-    const NETWORKS: [&str; 4] = ["a", "b", "c", "d"];
     let mut cluster = Cluster::start(WEFT, NODES).await?;
-    for network in NETWORKS {
+    for network in ["a", "b", "c", "d"] {
         cluster.create_network(0, network).await?;
         for at in [1, 5, 9, LAST] {
             succeed(
@@ -69,18 +68,14 @@ async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()>
         }
     }
 
-    // A node asks further members if the first ones answer late, as on a busy machine.
-    let mut dialed = Vec::new();
-    for _ in 0..ATTEMPTS {
-        cluster[LAST].restart_with(Path::new(WEFT)).await?;
-        for network in NETWORKS {
-            succeed(&cluster[LAST], &format!("network inspect {network} --wait")).await?;
-        }
-        let status = cluster[LAST].client().status().await?;
-        dialed.push(status.counters["stream_connections_dialed_total"]);
+    cluster[LAST].restart_with(Path::new(WEFT)).await?;
+    for network in ["a", "b", "c", "d"] {
+        succeed(&cluster[LAST], &format!("network inspect {network} --wait")).await?;
     }
 
-    assert!(dialed.iter().any(|count| *count <= 12), "{dialed:?}");
+    let status = cluster[LAST].client().status().await?;
+    let dialed = status.counters["stream_connections_dialed_total"];
+    assert!(dialed <= 12, "{dialed}");
     cluster.end().await
 }
 
