@@ -167,7 +167,7 @@ impl Daemon {
         let remembered = known_members::remembered(&store)?;
         let known = (member.identity.node, &*remembered);
         progress.begin("selecting its address");
-        let advertised = address::choose(config, sockets.addr, known).await;
+        let advertised = address::choose(config, &dialer, sockets.addr, known).await;
 
         // The id of a new node has just been admitted.
         let others = remembered
@@ -177,9 +177,7 @@ impl Daemon {
             .clone()
             .any(|other| other.state != MemberStatus::Left);
         let earlier = paths::earlier_plan(own_socket, store.directory(), &remembered);
-        if advertised.is_fixed() {
-            dialer.set_fixed_address(advertised.address.ip());
-        }
+        dialer.set_own_address(advertised.address.ip());
         dialer.set_routes(&earlier);
         let mut history = store.path_history()?;
         history.retain(|node| paths::is_remembered(&remembered, *node));
@@ -361,8 +359,8 @@ impl Daemon {
         if !is_settled {
             daemon.check_boot(dialer.clone(), boot);
         }
-        daemon.search_members(config, dialer, unchecked, refusals);
-        daemon.follow_address(config, moves);
+        daemon.search_members(config, dialer.clone(), unchecked, refusals);
+        daemon.follow_address(config, dialer, moves);
         Ok(daemon)
     }
 
@@ -496,11 +494,12 @@ impl Daemon {
         });
     }
 
-    fn follow_address(&self, config: &Config, moves: oneshot::Sender<IpAddr>) {
+    fn follow_address(&self, config: &Config, dialer: Dialer, moves: oneshot::Sender<IpAddr>) {
         let follower = AddressMonitor {
             advertised: self.advertised,
             controller: self.controller.clone(),
             handle: self.handle.clone(),
+            dialer,
             time_limit: config.membership.neighbour_silence * 3,
             seeds: config.join.clone(),
             name: config.advertise_name.clone(),

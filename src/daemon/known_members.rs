@@ -164,8 +164,8 @@ impl MemberSearch {
     }
 
     async fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
-        self.dialer.check_route(addr).ok()?;
-        self.dialer.tls().node_at(addr, ANSWER_WITHIN).await.ok()
+        let asked = self.dialer.tls().node_at(addr, ANSWER_WITHIN);
+        self.dialer.connect_with(addr, asked).await.ok()
     }
 
     /// Returns the next few addresses at which members were last seen. Another member may have one of them now, or the former

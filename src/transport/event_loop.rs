@@ -308,6 +308,9 @@ impl EventLoop {
                     let is_authentic = self.receive(from, &buffer[..arrival.length]);
                     if is_authentic && !is_in_tunnel(from) {
                         self.reply_sources.record(&arrival);
+                        if let Some(link) = self.dialer.private_link() {
+                            link.record_answer(from.ip());
+                        }
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return count,
@@ -377,8 +380,7 @@ impl EventLoop {
             }
         }
         while let Some(outgoing) = self.node.poll_port_transmit() {
-            if !self.dialer.is_muted()
-                && !self.dialer.is_misrouted(outgoing.transmit.to)
+            if self.dialer.admit_datagram(outgoing.transmit.to)
                 && let Err(error) = self.path_sockets.send(&outgoing)
             {
                 tracing::trace!(to = %outgoing.transmit.to, %error, "datagram not sent");
@@ -424,8 +426,7 @@ impl EventLoop {
         {
             let tunnel = (self.path_sockets.tunnel()).filter(|_| is_in_tunnel(transmit.to));
             let socket = tunnel.unwrap_or(&self.socket);
-            if !self.dialer.is_muted()
-                && !self.dialer.is_misrouted(transmit.to)
+            if self.dialer.admit_datagram(transmit.to)
                 && let Err(error) = (self.reply_sources)
                     .send(socket, &transmit.datagram, transmit.to)
                     .await

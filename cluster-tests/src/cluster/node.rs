@@ -185,6 +185,11 @@ impl Node {
         self.settings.push((variable, value.to_owned()));
     }
 
+    /// Removes such a variable.
+    pub fn unset(&mut self, variable: &str) {
+        self.settings.retain(|(name, _)| *name != variable);
+    }
+
     /// Returns the directory of the network namespaces of the node's networks.
     pub fn namespaces(&self) -> PathBuf {
         self.files.directory().join("netns")

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, TryFutureExt, stream::FuturesUnordered};
 use ipnet::IpNet;
 use tokio::{
     net::TcpStream,
@@ -28,6 +28,7 @@ use weft_core::{
 use weft_transport::{
     RetryLog,
     host_address::{host_addresses, is_own, source_towards},
+    streams::{Dialer, StreamError},
 };
 
 use super::member;
@@ -84,6 +85,7 @@ impl Advertised {
 /// Chooses the address to advertise. Waits while the host has none.
 pub(super) async fn choose(
     config: &Config,
+    dialer: &Dialer,
     listening: SocketAddr,
     (node, remembered): (NodeId, &[MemberUpdate]),
 ) -> Advertised {
@@ -128,6 +130,7 @@ pub(super) async fn choose(
             None => {
                 let seeds = member::resolve(&config.join, &log).await;
                 RouteTargets {
+                    dialer,
                     listening,
                     seeds,
                     members: &members,
@@ -202,6 +205,7 @@ async fn resolve_name(name: &AdvertisedName, listening: SocketAddr, log: &RetryL
 
 /// The destinations that select a new address.
 struct RouteTargets<'a> {
+    dialer: &'a Dialer,
     listening: SocketAddr,
     seeds: Vec<SocketAddr>,
     members: &'a [SocketAddr],
@@ -268,19 +272,21 @@ impl RouteTargets<'_> {
         if own.is_loopback() || host_addresses().iter().any(is_near) {
             return true;
         }
-        let connections = targets
-            .into_iter()
-            .take(CONNECTIONS_MAX)
-            .map(|to| TcpStream::connect(*to));
-        let connections: FuturesUnordered<_> = connections.collect();
-        // The last address may return while the connection to it is retried, and this daemon accepts it then.
-        let is_to_other =
-            |stream: TcpStream| stream.peer_addr().is_ok_and(|peer| !is_own(peer.ip()));
-        let is_accepted =
-            connections.any(|connection| std::future::ready(connection.is_ok_and(is_to_other)));
+        let connections = targets.into_iter().take(CONNECTIONS_MAX);
+        let connections: FuturesUnordered<_> =
+            connections.map(|to| self.has_other_host(*to)).collect();
+        let is_accepted = connections.any(std::future::ready);
         timeout(CONNECTED_WITHIN, is_accepted)
             .await
             .unwrap_or(false)
+    }
+
+    /// Returns whether another host accepts a connection.
+    async fn has_other_host(&self, addr: SocketAddr) -> bool {
+        let connect =
+            TcpStream::connect(addr).map_err(|source| StreamError::Unreachable { addr, source });
+        // The last address may return while the connection to it is retried, and this daemon accepts it then.
+        self.dialer.connect_with(addr, connect).await.is_ok() && !is_own(addr.ip())
     }
 }
 

@@ -21,7 +21,7 @@ use weft_transport::{
     Handle, RetryLog, Stopped,
     clock::next_tick,
     host_address::{has_link, is_own, source_towards},
-    streams::StreamError,
+    streams::{Dialer, StreamError},
 };
 
 use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, resolve_name};
@@ -51,6 +51,7 @@ pub(crate) struct AddressMonitor {
     pub(crate) advertised: Advertised,
     pub(crate) controller: Controller,
     pub(crate) handle: Handle,
+    pub(crate) dialer: Dialer,
     /// How long no datagram may arrive before a member is asked.
     pub(crate) time_limit: Duration,
     pub(crate) seeds: Vec<Seed>,
@@ -301,6 +302,7 @@ impl AddressMonitor {
                 return Ok(self.missing());
             }
             let targets = RouteTargets {
+                dialer: &self.dialer,
                 listening: self.advertised.listening,
                 seeds: member::resolve(&self.seeds, &evidence.log).await,
                 members: &self.other_members().await?,

@@ -158,12 +158,12 @@ impl Dialer {
         deadline: Duration,
     ) -> Result<Bytes, StreamError> {
         self.check_unmuted(addr)?;
-        self.check_route(addr)?;
         let tls = &self.shared.tls;
         let call = async {
             let opened =
                 Connection::open(addr, tls.connector(), tls.server_name(to), tls.counters());
-            opened.await?.call(service, request).await
+            let mut connection = self.connect_with(addr, opened).await?;
+            connection.call(service, request).await
         };
         let answer = tokio::time::timeout(deadline, call).await;
         answer.unwrap_or(Err(StreamError::Late { addr, deadline }))
@@ -183,28 +183,40 @@ impl Dialer {
         (self.shared.routes).send_modify(|routes| routes.foreign.clone_from(&history.foreign));
     }
 
-    /// Sets the advertised address, if a setting names it. Any other node looks for the members from all its addresses.
+    /// Sets the advertised address of this node.
     #[doc(hidden)]
-    pub fn set_fixed_address(&self, address: IpAddr) {
+    pub fn set_own_address(&self, address: IpAddr) {
         if let Some(link) = PrivateLink::new(address) {
             self.shared.private_link.get_or_init(|| link);
         }
     }
 
-    /// Fails if a packet to a private address would go to the Internet, because the private network of this host is down.
+    /// Runs `connect`, which opens a connection to `addr`. While the private network of this host is down, it does so only rarely for a
+    /// private address.
     #[doc(hidden)]
-    pub fn check_route(&self, addr: SocketAddr) -> Result<(), StreamError> {
-        if (self.shared.private_link.get()).is_some_and(|link| link.check_route(addr.ip())) {
+    pub async fn connect_with<T>(
+        &self,
+        addr: SocketAddr,
+        connect: impl Future<Output = Result<T, StreamError>>,
+    ) -> Result<T, StreamError> {
+        let Some(link) = self.private_link() else {
+            return connect.await;
+        };
+        if !link.admit_call(addr.ip()) {
             let source =
                 io::Error::other("the interface with the private address of this node is down");
             return Err(StreamError::Unreachable { addr, source });
         }
-        Ok(())
+        connect.await.inspect(|_| link.record_answer(addr.ip()))
     }
 
-    /// The same for a datagram. It makes no system call until [`Self::check_route`] has failed.
-    pub(crate) fn is_misrouted(&self, to: SocketAddr) -> bool {
-        (self.shared.private_link.get()).is_some_and(|link| link.is_misrouted(to.ip()))
+    pub(crate) fn private_link(&self) -> Option<&PrivateLink> {
+        self.shared.private_link.get()
+    }
+
+    /// Returns whether a datagram may be sent to this address now.
+    pub(crate) fn admit_datagram(&self, to: SocketAddr) -> bool {
+        !self.is_muted() && (self.private_link()).is_none_or(|link| link.admit_datagram(to.ip()))
     }
 
     /// Returns the address at which a member with this advertised one is called; `None` if it has none now.
@@ -319,10 +331,8 @@ impl Dialer {
         let (to, addr) = peer;
         let name = shared.tls.server_name(to);
         let counters = shared.tls.counters();
-        let mut open = pin!(async {
-            self.check_route(addr)?;
-            Connection::open(addr, shared.tls.connector(), name, counters).await
-        });
+        let open = Connection::open(addr, shared.tls.connector(), name, counters);
+        let mut open = pin!(self.connect_with(addr, open));
         // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
         let opened = poll_fn(|context| {
             let _entered = shared.runtime.enter();

@@ -1,6 +1,6 @@
 //! Hosts whose advertised address is not the one at which other sites reach them.
 
-use std::time::Duration;
+use std::{net::SocketAddr, path::Path, time::Duration};
 
 use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Observation, PacketRule, Site, Underlay, until};
@@ -170,30 +170,85 @@ async fn servers_use_public_addresses_only_while_their_private_link_is_down() ->
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
-async fn server_without_its_private_link_sends_no_private_address_outside() -> anyhow::Result<()> {
-    const OBSERVED_FOR: Duration = Duration::from_secs(8);
-    let [first, second] = [0, 1];
+async fn server_without_its_private_link_rarely_calls_private_addresses() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_in(WEFT, &[Site::ServerPair], 2).await?;
-    let private = cluster[second].address();
-    cluster.host(first)?.shell("ip link set u1 down")?;
-    cluster[first]
-        .restart_with(std::path::Path::new(WEFT))
+    let other = cluster[1].address();
+
+    check_restart_without_link(&mut cluster, 0, other, "ip link set u1 down").await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn server_without_its_automatic_ipv6_address_rarely_calls_private_addresses()
+-> anyhow::Result<()> {
+    let [first, second] = [0, 1];
+    let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&[Site::ServerPair])?)?;
+    for at in [first, second] {
+        cluster.add()?;
+        cluster[at].listen_by_default();
+        cluster
+            .host(at)?
+            .shell(&format!("ip address add fd00::{}/64 dev u1 nodad", at + 1))?;
+    }
+    cluster.site(first)?.add_ipv6()?;
+    let seed = SocketAddr::new("fd00::1".parse()?, cluster[first].address().port());
+    cluster[first].set("WEFT_ADVERTISE", &seed.to_string());
+    cluster[second].unset("WEFT_ADVERTISE");
+    cluster.init_at(first).await?;
+    cluster.begin_join_through(second, first, seed.ip()).await?;
+    cluster[second].until_ready().await?;
+    cluster.until_members(2).await?;
+    // Otherwise the provider reports that the address is unreachable.
+    cluster
+        .site(first)?
+        .provider()
+        .shell("ip -6 route add blackhole default")?;
+
+    check_restart_without_link(&mut cluster, second, seed, "ip address flush dev u1").await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn server_keeps_its_members_at_a_private_address_that_a_router_forwards() -> anyhow::Result<()>
+{
+    let [forwarded, other] = [0, 1];
+    let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&[Site::ServerPair])?)?;
+    for (at, address) in [(forwarded, "10.1.0.2"), (other, "10.1.0.3")] {
+        cluster.add()?;
+        cluster[at].listen_by_default();
+        cluster[at].set("WEFT_ADVERTISE", address);
+    }
+    cluster
+        .host(other)?
+        .shell("ip link delete u1; ip address add 10.1.0.3/24 dev u0")?;
+    let own = cluster.site(forwarded)?.public_address();
+    cluster.site(forwarded)?.provider().shell(&format!(
+        "ip address add 10.1.0.2/24 dev lan
+        nft 'table ip router {{
+            chain target {{ type nat hook prerouting priority -100; ip daddr 10.1.0.2 dnat to {own}; }}
+            chain source {{ type nat hook postrouting priority 100; ip saddr {own} ip daddr 10.1.0.3 snat to 10.1.0.2; }}
+        }}'"
+    ))?;
+    cluster.init_at(other).await?;
+    cluster
+        .begin_join_through(forwarded, other, "10.1.0.3".parse()?)
         .await?;
-    until_printed(&cluster, first, "members", "down").await?;
-    let provider = cluster.site(first)?.provider();
-    let to_private = format!("ip daddr {}", private.ip());
-    // The kernel still retransmits on the connections from before, ever more rarely.
-    let connections = PacketRule::counting(provider, &format!("{to_private} tcp flags syn"))?;
-    let datagrams = PacketRule::counting(provider, &format!("{to_private} meta l4proto udp"))?;
+    cluster[forwarded].until_ready().await?;
+    cluster.until_members(2).await?;
 
-    tokio::time::sleep(OBSERVED_FOR).await;
+    for at in [other, forwarded] {
+        cluster[at].kill().await?;
+    }
+    // Its first call fails.
+    cluster[forwarded].start()?;
+    until_printed(&cluster, forwarded, "members", "down").await?;
+    cluster[other].start()?;
 
-    let counts = [connections.packets()?, datagrams.packets()?];
-    ensure!(counts == [0, 0], "{counts:?}");
-    // The counter does detect such a datagram.
-    let socket = cluster.host(first)?.udp([0, 0, 0, 0].into())?;
-    socket.send_to(b"control", private).await?;
-    datagrams.until_packets(1).await?;
+    cluster.until_members(2).await?;
+    cluster.until_path(forwarded, other, "direct").await?;
+    until_all_answer(&cluster, forwarded).await?;
     cluster.end().await
 }
 
@@ -207,6 +262,43 @@ async fn relay_that_advertises_ipv6_connects_a_home_with_only_ipv4() -> anyhow::
 #[ignore = "needs root, ip and nft"]
 async fn relay_that_advertises_ipv4_connects_a_home_with_only_ipv6() -> anyhow::Result<()> {
     connect_through_other_family(Family::V4).await
+}
+
+/// Restarts a server after a command has cut its private link, and counts its packets to the private address of the other one.
+async fn check_restart_without_link(
+    cluster: &mut Cluster,
+    at: usize,
+    other: SocketAddr,
+    cut: &str,
+) -> anyhow::Result<()> {
+    // At most one call begins in this time.
+    const OBSERVED_FOR: Duration = Duration::from_secs(10);
+    cluster.host(at)?.shell(cut)?;
+    cluster[at].restart_with(Path::new(WEFT)).await?;
+    until_printed(cluster, at, "members", "down").await?;
+    let provider = cluster.site(at)?.provider();
+    let (protocol, any) = if other.is_ipv4() {
+        ("ip", "0.0.0.0")
+    } else {
+        ("ip6", "::")
+    };
+    let to_other = format!("{protocol} daddr {}", other.ip());
+    // The kernel still retransmits on the connections from before, ever more rarely.
+    let segments = PacketRule::counting(provider, &format!("{to_other} tcp flags syn"))?;
+    let datagrams = PacketRule::counting(provider, &format!("{to_other} meta l4proto udp"))?;
+
+    tokio::time::sleep(OBSERVED_FOR).await;
+
+    // The kernel sends a SYN at most once a second.
+    let counts = (segments.packets()?, datagrams.packets()?);
+    ensure!(
+        counts.0 <= OBSERVED_FOR.as_secs() && counts.1 == 0,
+        "{counts:?}"
+    );
+    // The counter does detect such a datagram.
+    let socket = cluster.host(at)?.udp(any.parse()?)?;
+    socket.send_to(b"control", other).await?;
+    datagrams.until_packets(1).await
 }
 
 /// The relay and the home have both families. The office lacks the one that the relay advertises.
