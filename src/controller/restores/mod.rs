@@ -307,8 +307,6 @@ impl Restores {
             None if received.position == 0 || self.raft.status().voters == [node] => Vec::new(),
             None => self.members_to_ask(attempt).await?,
         };
-        // Only a restored voter itself may know that it leads. In a small cluster, it is among these peers.
-        let asks_all = peers.len() < ASKED_MAX;
         let request = &MemberRequest::Compare(node, received);
         let answers = (0..).zip(peers).map(|(turn, peer)| async move {
             sleep(ASK_EVERY * turn).await;
@@ -322,18 +320,7 @@ impl Restores {
             let there = there.filter(|there| *there != node)?;
             Some(self.trust.client.ask_voter((there, addr), request).await)
         });
-        let mut answers: FuturesUnordered<_> = answers.collect();
-        let mut unknown = 0;
-        while (asks_all || unknown < UNKNOWN_MAX)
-            && let Some(answer) = answers.next().await
-        {
-            match answer {
-                Some(Some(answer)) => return Ok(Some(answer)),
-                Some(None) => unknown += 1,
-                None => {}
-            }
-        }
-        Ok(None)
+        Ok(first_comparison(answers.collect()).await)
     }
 
     /// Returns several members for the first attempt, because some may be gone, and later one.
@@ -365,6 +352,23 @@ impl Restores {
     }
 }
 
+/// Returns the first answer of a member that knows the leader. A request yields `None` if it fails, and `Some(None)` without a leader.
+async fn first_comparison(
+    mut requests: FuturesUnordered<impl Future<Output = Option<Option<StateComparison>>>>,
+) -> Option<StateComparison> {
+    // Only a restored voter itself may know that it leads. In a small cluster, it is among these members.
+    let asks_all = requests.len() < ASKED_MAX;
+    let mut unknown = 0;
+    while asks_all || unknown < UNKNOWN_MAX {
+        match requests.next().await? {
+            Some(Some(answer)) => return Some(answer),
+            Some(None) => unknown += 1,
+            None => {}
+        }
+    }
+    None
+}
+
 /// Returns the problem while the voters are not recovered.
 fn rolled_back() -> NodeFault {
     let message = "the voters lack decisions that a member has received, because their data was restored or rolled back";
@@ -393,4 +397,25 @@ fn is_new_term(
             .replace(term)
             .map_or(!is_settled, |known| known != term)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_small_cluster_is_asked_until_a_member_knows_the_leader() {
+        let known = Some(StateComparison::ReportDue);
+        let last_knows = |members: usize| {
+            let answers = std::iter::repeat_n(None, members - 1).chain([known]);
+            first_comparison(
+                answers
+                    .map(|answer| std::future::ready(Some(answer)))
+                    .collect(),
+            )
+        };
+
+        assert_eq!(last_knows(ASKED_MAX - 1).await, known);
+        assert_eq!(last_knows(ASKED_MAX).await, None);
+    }
 }

@@ -194,3 +194,31 @@ async fn entries_are_written_and_expire_while_an_endpoint_waits_for_its_driver()
         .unwrap();
     node.until(network, "t", |entries| entries == 0).await;
 }
+
+#[tokio::test]
+async fn write_during_a_long_start_is_sent_at_once() {
+    let mut cluster = TestCluster::new();
+    cluster.holds_entries = true;
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let slow = cluster.network("app", &[&a]).await.id;
+    super::join(&a, "web").await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
+    let other = cluster.network("other", &[&a, &b]).await.id;
+    a.stop().await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    // The start needs this lock to restore the endpoint.
+    let _lock = a.controller.locks.lock(slow).await;
+    b.connect(&a).await;
+    b.controller.tables.list("other").await.unwrap();
+    let entry = TableEntry {
+        table: TableName::new("t").unwrap(),
+        key: key("k"),
+        value: Value::new("v").unwrap(),
+    };
+
+    let put = a.controller.tables.put("other", entry, PutMode::Upsert);
+    put.await.unwrap();
+
+    b.until(other, "t", |entries| entries == 1).await;
+}
