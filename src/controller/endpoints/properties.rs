@@ -6,15 +6,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
     keys,
-    model::{ContainerLabels, EndpointId, NetworkId, NetworkRecord},
+    model::{ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     services::labels,
     tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
 };
-use weft_store::StoredEndpoint;
+use weft_store::{EndpointIndex, StoredEndpoint};
 use weft_transport::clock;
 
 use super::{names::refresh_aliases, unused_keys};
-use crate::{ControllerError, EndpointView, Endpoints, feature::NetworkFeature};
+use crate::{
+    ControllerError, EndpointView, Endpoints, context::local_store::LocalStore,
+    feature::NetworkFeature,
+};
 
 /// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -175,7 +178,33 @@ pub(crate) fn record<V: TableRecord>(
     table.read_record(&entry.value).ok()
 }
 
-/// Replaces or removes it. A new one is published before the names, so that an unhealthy endpoint is never a backend.
+/// As [`record`]. The index avoids a search through the entries of a driver, which can be many.
+pub(crate) fn indexed_record<V: TableRecord>(
+    own: &EndpointIndex,
+    endpoint: &StoredEndpoint,
+    table: Table<EndpointId, V>,
+) -> Option<V> {
+    let key = table.key(&endpoint.record.id);
+    let may_exist = !endpoint.joined || own.publishes(endpoint.record.network, &table.name(), &key);
+    may_exist.then(|| record(endpoint, table)).flatten()
+}
+
+/// Returns the joined endpoints of a network with their records in a table. Their other entries are not copied.
+pub(crate) async fn joined_with<V: TableRecord + Send + 'static>(
+    store: &LocalStore,
+    network: NetworkId,
+    table: Table<EndpointId, V>,
+) -> Result<Vec<(EndpointRecord, Option<V>)>, ControllerError> {
+    let found = store.query_endpoints(move |own| {
+        let joined = own.of_network(network).filter(|stored| stored.joined);
+        let records =
+            joined.map(|stored| (stored.record.clone(), indexed_record(own, stored, table)));
+        records.collect()
+    });
+    found.await
+}
+
+/// Replaces or removes the record. A new one is published before the names, so that an unhealthy endpoint is never a backend.
 pub(crate) fn set_record<V: TableRecord>(
     endpoint: &mut StoredEndpoint,
     table: Table<EndpointId, V>,

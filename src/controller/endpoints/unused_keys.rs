@@ -18,7 +18,7 @@ use weft_core::{
 };
 use weft_store::{EndpointIndex, StoredEndpoint};
 
-use super::properties::record;
+use super::properties::indexed_record;
 use crate::{
     PROJECT_LABEL,
     context::{
@@ -110,11 +110,7 @@ fn label_warnings(
     networks: &BTreeMap<String, NetworkId>,
 ) -> impl Iterator<Item = NodeFault> {
     let endpoint = &stored.record;
-    // The index avoids a search through the entries of a driver, which can be many.
-    let (table, key) = (CONTAINER_LABELS.name(), CONTAINER_LABELS.key(&endpoint.id));
-    let may_have_labels = !stored.joined || own.publishes(endpoint.network, &table, &key);
-    let labels = may_have_labels.then(|| record(stored, CONTAINER_LABELS));
-    let labels = labels.flatten().unwrap_or_default();
+    let labels = indexed_record(own, stored, CONTAINER_LABELS).unwrap_or_default();
     labels.into_iter().filter_map(move |(key, value)| {
         let (key, effect) = if key == keys::OTHER_NETWORK {
             let named = match networks.get(&value) {

@@ -13,12 +13,11 @@ use weft_core::{
         Severity,
         fault::{FaultCode, FaultSubject, NodeFault},
     },
-    model::{Name, NetworkRecord, printable},
+    model::{Name, NetworkRecord, PolicyRecord, printable},
     policy::{ALLOW, AllowList, NetworkPolicy, PolicySource},
     tables::POLICY,
 };
 use weft_dataplane::SandboxInterface;
-use weft_store::StoredEndpoint;
 
 use super::uplinks::{GuardedSandbox, UplinkGuard};
 use crate::{
@@ -87,19 +86,17 @@ impl PolicyBypasses {
     ) -> Result<Vec<NodeFault>, ControllerError> {
         let policy = NetworkPolicy::of(network);
         let mut containers = BTreeMap::<Bypass, BTreeSet<Name>>::new();
-        for endpoint in self.store.own_endpoints(network.id).await? {
-            if endpoint.joined
-                && let Some(sandbox) = self.guard.sandbox(&endpoint.record).await
-            {
+        for (endpoint, label) in properties::joined_with(&self.store, network.id, POLICY).await? {
+            if let Some(sandbox) = self.guard.sandbox(&endpoint).await {
                 let mut found = self.of_sandbox(&policy, sandbox, all).await?;
-                if permits_all(&policy, &endpoint) {
+                if permits_all(&policy, label) {
                     found.retain(Bypass::is_closed_by_enforce);
                 }
                 for bypass in found {
                     containers
                         .entry(bypass)
                         .or_default()
-                        .insert(endpoint.record.name.clone());
+                        .insert(endpoint.name.clone());
                 }
             }
         }
@@ -208,9 +205,8 @@ impl Bypass {
 }
 
 /// Returns whether a container accepts all clients on all ports, so that no way leads around its policy.
-fn permits_all(policy: &NetworkPolicy, endpoint: &StoredEndpoint) -> bool {
-    let label = properties::record(endpoint, POLICY)
-        .and_then(|record| record.allow.parse::<AllowList>().ok());
+fn permits_all(policy: &NetworkPolicy, label: Option<PolicyRecord>) -> bool {
+    let label = label.and_then(|record| record.allow.parse::<AllowList>().ok());
     label.iter().chain([&policy.allow]).any(is_unrestricted)
 }
 

@@ -88,16 +88,10 @@ impl Policies {
     ) -> Result<Vec<NodeFault>, ControllerError> {
         let mut labelled = Vec::new();
         for network in networks {
-            let id = network.id;
-            let own = self.store.query_endpoints(move |own| {
-                let joined = own.of_network(id).filter(|stored| stored.joined);
-                let records = joined.filter_map(|stored| {
-                    properties::record(stored, POLICY).map(|found| (stored.record.clone(), found))
-                });
-                Vec::from_iter(records)
-            });
-            let own = own.await?.into_iter();
-            labelled.extend(own.map(|(endpoint, record)| (network, endpoint, record)));
+            let own = properties::joined_with(&self.store, network.id, POLICY).await?;
+            let own = own.into_iter();
+            labelled
+                .extend(own.filter_map(|(endpoint, record)| Some((network, endpoint, record?))));
         }
         let mut times = self.pending.0.lock().await;
         let before = std::mem::take(&mut *times);

@@ -251,17 +251,14 @@ impl PodmanNames {
     }
 
     async fn warnings(&self, network: &NetworkRecord) -> Result<Vec<NodeFault>, ControllerError> {
-        let mut endpoints = self.store.own_endpoints(network.id).await?;
+        let mut endpoints = properties::joined_with(&self.store, network.id, POLICY).await?;
         // The report precedes the labels.
-        endpoints.retain(|stored| {
-            stored.joined
-                && properties::record(stored, POLICY).is_none_or(|policy| !policy.is_pending)
-        });
+        endpoints.retain(|(_, policy)| policy.as_ref().is_none_or(|policy| !policy.is_pending));
         let failures = self.failures.borrow().clone();
         let network = network.name.clone();
         let found = self.store.access(move |store| {
             let mut warnings = Vec::new();
-            for StoredEndpoint { record, .. } in endpoints {
+            for (record, _) in endpoints {
                 let (reason, remedy) = match failures.get(&record.id) {
                     Some(reason) => (printable(reason), "let the daemon read Podman's storage"),
                     None if lacks_report(store, record.id)? => (
