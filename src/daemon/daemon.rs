@@ -166,8 +166,8 @@ impl Daemon {
         let clock = Clock::start();
         let remembered = known_members::remembered(&store)?;
         let known = (member.identity.node, &*remembered);
-        progress.begin("selecting its address");
-        let advertised = address::choose(config, &dialer, sockets.addr, known).await;
+        progress.begin_wait("selecting its address");
+        let advertised = address::choose(config, sockets.addr, known).await;
 
         // The id of a new node has just been admitted.
         let others = remembered

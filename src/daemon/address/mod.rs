@@ -85,7 +85,6 @@ impl Advertised {
 /// Chooses the address to advertise. Waits while the host has none.
 pub(super) async fn choose(
     config: &Config,
-    dialer: &Dialer,
     listening: SocketAddr,
     (node, remembered): (NodeId, &[MemberUpdate]),
 ) -> Advertised {
@@ -130,7 +129,7 @@ pub(super) async fn choose(
             None => {
                 let seeds = member::resolve(&config.join, &log).await;
                 RouteTargets {
-                    dialer,
+                    dialer: None,
                     listening,
                     seeds,
                     members: &members,
@@ -205,7 +204,8 @@ async fn resolve_name(name: &AdvertisedName, listening: SocketAddr, log: &RetryL
 
 /// The destinations that select a new address.
 struct RouteTargets<'a> {
-    dialer: &'a Dialer,
+    /// Limits the connections of a selection that is repeated.
+    dialer: Option<&'a Dialer>,
     listening: SocketAddr,
     seeds: Vec<SocketAddr>,
     members: &'a [SocketAddr],
@@ -285,8 +285,12 @@ impl RouteTargets<'_> {
     async fn has_other_host(&self, addr: SocketAddr) -> bool {
         let connect =
             TcpStream::connect(addr).map_err(|source| StreamError::Unreachable { addr, source });
+        let connected = match self.dialer {
+            Some(dialer) => dialer.connect_with(addr, connect).await,
+            None => connect.await,
+        };
         // The last address may return while the connection to it is retried, and this daemon accepts it then.
-        self.dialer.connect_with(addr, connect).await.is_ok() && !is_own(addr.ip())
+        connected.is_ok() && !is_own(addr.ip())
     }
 }
 

@@ -302,7 +302,7 @@ impl AddressMonitor {
                 return Ok(self.missing());
             }
             let targets = RouteTargets {
-                dialer: &self.dialer,
+                dialer: Some(&self.dialer),
                 listening: self.advertised.listening,
                 seeds: member::resolve(&self.seeds, &evidence.log).await,
                 members: &self.other_members().await?,
