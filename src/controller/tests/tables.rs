@@ -209,6 +209,7 @@ async fn write_during_a_long_start_is_sent_at_once() {
     let a = cluster.start(1, &disks.0, Spy::new().0).await;
     // The start needs this lock to restore the endpoint.
     let _lock = a.controller.locks.lock(slow).await;
+    cluster.publish(&[&a]).await;
     b.connect(&a).await;
     b.controller.tables.list("other").await.unwrap();
     let entry = TableEntry {
