@@ -20,7 +20,7 @@ use super::{
 const TO_SERVER: &str = "client server --port 80";
 
 /// Lays the files of ufw and firewalld over those of this machine. It needs a mount namespace.
-pub(super) const WITH_FIREWALLS: &str = r#"
+const WITH_FIREWALLS: &str = r#"
     mount -t tmpfs lab /run; mkdir /run/etc /run/work /run/dbus /run/data
     files=$(dirname "$(command -v traefik)")/firewalls
     mount -t overlay lab -o "lowerdir=$files/etc:/etc,upperdir=/run/etc,workdir=/run/work" /etc
@@ -636,4 +636,20 @@ pub(super) async fn until_printed(
 
 pub(super) fn shell(namespace: &Path, script: &str) -> anyhow::Result<String> {
     inside(namespace, &["sh", "-ec", script])
+}
+
+/// The rules stay when the script and its processes have ended.
+pub(super) fn with_firewalls(host: &Namespace, script: &str) -> anyhow::Result<String> {
+    let script = format!("{WITH_FIREWALLS}\n{script}");
+    let line = [
+        "unshare",
+        "--mount",
+        "--pid",
+        "--kill-child",
+        "--mount-proc",
+        "sh",
+        "-ec",
+        &script,
+    ];
+    inside(&host.path(), &line)
 }

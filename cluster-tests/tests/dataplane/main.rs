@@ -25,6 +25,7 @@ mod servers;
 mod services;
 mod table_drivers;
 mod tunnel_guard;
+mod unchecked;
 mod underlays;
 mod update;
 mod upgrade;

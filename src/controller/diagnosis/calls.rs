@@ -48,6 +48,8 @@ pub(super) enum DiagnosisQuery {
     Serve {
         network: NetworkId,
         endpoints: Vec<EndpointId>,
+        #[serde(default)]
+        with_failures: bool,
     },
     /// Probe TCP ports of a member, also with a connection if it receives those itself.
     ProbePorts {

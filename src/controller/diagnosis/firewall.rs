@@ -4,7 +4,10 @@ use std::{io, process::Stdio, time::Duration};
 
 use nix::errno::Errno;
 use tokio::{io::AsyncReadExt, process::Command, time::timeout};
-use weft_core::{diagnosis::firewall::Firewall, model::Family};
+use weft_core::{
+    diagnosis::firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
+    model::Family,
+};
 use weft_dataplane::{
     Inspector,
     nft::{Table, TableFamily},
@@ -50,6 +53,20 @@ pub(super) async fn read_of_relay(
     limit: Duration,
 ) -> (Firewall, Option<FirewallError>) {
     read_chains(inspector, &Family::BOTH, chains_of_relay(inspector), limit).await
+}
+
+/// Returns the command that opens the port of a dropped packet for all senders that are not banned.
+pub(super) fn open_for_all(
+    firewall: &Firewall,
+    owner: &FirewallOwner,
+    packet: &IncomingPacket,
+) -> Option<String> {
+    let opening = Opening {
+        port: packet.port,
+        peers: Vec::new(),
+        is_reply: false,
+    };
+    firewall.opening_command(owner, &[(opening, packet)])
 }
 
 /// As [`Inspector::input_chains`], with the output chains of this host.

@@ -157,9 +157,15 @@ impl DiagnosisAnswers for Diagnostics {
                     depth,
                     pairs,
                 } => encode(self.doctor.report(tunnels, depth, pairs).await),
-                DiagnosisQuery::Serve { network, endpoints } => {
-                    encode(self.sandboxes.serve_probes(network, &endpoints).await)
-                }
+                DiagnosisQuery::Serve {
+                    network,
+                    endpoints,
+                    with_failures,
+                } => encode(
+                    self.sandboxes
+                        .serve_probes(network, &endpoints, with_failures)
+                        .await,
+                ),
                 DiagnosisQuery::ProbePorts {
                     node,
                     ports,

@@ -14,6 +14,7 @@ use weft_core::{
         absence::{self, AbsentMember},
         cluster::{NodeReport, tunnel_findings},
         failures::{self, ProbeFailure},
+        quote,
     },
     model::{Name, NodeId},
     overlay::{ProbeDepth, TunnelResult},
@@ -29,7 +30,7 @@ use super::{
     host::{HostCheckPurpose, HostInspector, OwnHost},
     needs::missing_leader,
     peers::PeerChecks,
-    published::{PortChecks, PublishedPort},
+    published::{PortChecks, PublishedPort, report_skipped},
 };
 use crate::{
     Context, ControllerError, DataplaneReadiness, DriverReports, EngineEndpoints, EngineView,
@@ -237,6 +238,7 @@ impl NodeDoctor {
         let (mut diagnosis, facts) = host.inspect(purpose).await;
         as_predictions(&mut diagnosis.findings, &tunnels);
         diagnosis.skipped.extend(of_probes.skipped);
+        report_skipped(&ports, &mut diagnosis);
         let findings = &mut diagnosis.findings;
         findings.extend(of_probes.findings);
         for (facts, port) in facts.iter().cycle().zip(&ports) {
@@ -418,7 +420,7 @@ fn add_states(view: &StatusView, diagnosis: &mut Diagnosis) {
     {
         findings.push(match state {
             DataplaneReadiness::Unavailable => {
-                kernel_finding(reason, Missing::text_needs_root(reason))
+                with_restart(kernel_finding(reason, Missing::text_needs_root(reason)))
             }
             DataplaneReadiness::Ready
             | DataplaneReadiness::Degraded
@@ -451,6 +453,28 @@ pub fn kernel_finding(missing: &str, needs_root: bool) -> Finding {
         let finding = Check::Kernel.problem(text);
         finding.fixed_by("modprobe --all bridge veth vxlan nf_tables")
     }
+}
+
+/// Adds the restart to a remedy, because the daemon opens the data plane only at its start.
+fn with_restart(mut finding: Finding) -> Finding {
+    match (&mut finding.command, own_unit()) {
+        (Some(command), Some(unit)) => {
+            *command += &format!(" && systemctl restart {}", quote(&unit));
+        }
+        (Some(_), None) => finding.text += "; restart the daemon after the fix",
+        (None, _) => {}
+    }
+    finding
+}
+
+/// Returns the system service of which this is the main process.
+fn own_unit() -> Option<String> {
+    let main = std::env::var("SYSTEMD_EXEC_PID").ok()?;
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let (_, unit) = groups
+        .lines()
+        .find_map(|line| line.rsplit_once("/system.slice/"))?;
+    (main == std::process::id().to_string()).then(|| unit.to_owned())
 }
 
 /// Returns the faults of a Docker engine.

@@ -271,6 +271,7 @@ impl PacketObserver {
             passages: Ok(Default::default()),
             legacy_rules: Vec::new(),
             has_filtered: false,
+            has_overflowed: false,
             route: None,
             settings: Vec::new(),
             differences: Vec::new(),
@@ -298,6 +299,7 @@ impl ObservedPlace {
     async fn observe(mut self) -> PlaceReport {
         let family = Family::of(self.facts.filter.address);
         let filtered = self.inspector.filtered_packets();
+        let overflows = self.inspector.accept_overflows();
         let legacy = LegacyCounters::read(&self.inspector, family).await;
         self.facts.passages = self.trace().await.map_err(|error| {
             Untraced(format!(
@@ -313,6 +315,7 @@ impl ObservedPlace {
         } = &mut self;
         facts.legacy_rules = legacy.counted_since(inspector).await;
         facts.has_filtered = inspector.filtered_packets() > filtered;
+        facts.has_overflowed = inspector.accept_overflows() > overflows;
         let interface = interfaces.first().map_or("all", String::as_str);
         facts.settings = inspector
             .harmful_settings(family, interface)

@@ -273,7 +273,14 @@ async fn inspect(
             firewall::read(&inspector, &[packet.family], firewall::BRIEF_LIMIT).await;
         unread = error;
         let owner = firewall.dropping(&packet).pop();
-        facts.firewall = owner.map(|it| (it.describe(), it.command([port].into_iter())));
+        facts.firewall = owner.map(|owner| {
+            let command = firewall::open_for_all(&firewall, &owner, &packet);
+            // Otherwise a rule bans the source itself.
+            (
+                owner.describe(),
+                command.unwrap_or_else(|| owner.command([port].into_iter())),
+            )
+        });
     }
     Ok(InspectedSandbox { facts, unread })
 }

@@ -1,11 +1,11 @@
 //! Checks the published ports of this host from outside: other members send probes through its firewall, and the rules show what happens
 //! to other senders.
 //!
-//! A restriction that may be intended is only a warning: a rate limit, a port that is closed to some senders or in one address family,
-//! and a firewall between the members. For UDP ports, and in a cluster of one node, only the rules are read.
+//! A restriction that may be intended is only a warning: a port that is closed to some senders or in one address family, and a firewall
+//! between the members. For a port that gets no probes, only the rules are read, and it is listed as not checked.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
@@ -21,7 +21,7 @@ use tokio::{
 };
 use weft_core::{
     diagnosis::{
-        Check, Finding, Severity,
+        Check, Diagnosis, Finding, Severity,
         evidence::{CauseKind, HostRole},
         failures::ProbeFailure,
         firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
@@ -40,6 +40,7 @@ use weft_transport::{
 use super::{
     DiagnosisInputs,
     calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisClient, DiagnosisQuery},
+    firewall,
     host::{HostInspector, OwnHost},
     host_flows::{HostFlow, HostSubject},
     observation::{Observation, PacketObserver, repeat_during},
@@ -69,6 +70,51 @@ pub(super) struct PublishedPort {
     /// Whether a connection has opened, and failed later.
     has_stalled: bool,
     server: Option<Arc<PortServer>>,
+    /// Why this node has requested no probes, or has not observed them.
+    skipped: Option<SkippedPort>,
+}
+
+/// Why a published port is not checked.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
+pub(super) enum SkippedPort {
+    #[error("probes use only TCP")]
+    Udp,
+    #[error("members probe only the address of the node")]
+    OtherAddress,
+    #[error("the firewall limits the rate of each sender, so probes could get the members banned")]
+    RateLimit,
+    #[error("the rules of the firewall are unknown, and probes could get the members banned")]
+    UnknownRules,
+    #[error("a check probes {PORTS_MAX} random ports")]
+    TooMany,
+    #[error("no other member can probe the host")]
+    NoSender,
+    #[error("probes fail, but a check explains only {OBSERVED_MAX} ports")]
+    Unobserved,
+}
+
+impl PublishedPort {
+    pub(super) fn skipped(&self) -> Option<SkippedPort> {
+        let has_no_answer = self.reached_by.is_empty() && self.closed_to.is_empty();
+        self.skipped
+            .or(has_no_answer.then_some(SkippedPort::NoSender))
+    }
+}
+
+/// Lists the ports that are not checked.
+pub(super) fn report_skipped(ports: &[PublishedPort], diagnosis: &mut Diagnosis) {
+    let mut by_reason = BTreeMap::<_, BTreeSet<Port>>::new();
+    for open in ports {
+        if let Some(reason) = open.skipped() {
+            by_reason.entry(reason).or_default().insert(open.port);
+        }
+    }
+    for (reason, ports) in by_reason {
+        diagnosis.skip(
+            Check::Services,
+            format!("published port {}: {reason}", list(ports)),
+        );
+    }
 }
 
 /// The result of the probes of a member.
@@ -137,21 +183,25 @@ impl PortChecks {
     ) -> Vec<PublishedPort> {
         let mut ports = open_ports(host, services, self.context.own_name().as_str()).await;
         ports.shuffle(&mut entropy());
-        ports.truncate(PORTS_MAX);
-        let mut probed: Vec<_> = ports
-            .iter_mut()
-            .filter(|open| open.is_at_node && open.port.protocol == PortProtocol::Tcp)
-            .collect();
-        let numbers: Vec<u16> = probed.iter().map(|open| open.port.number).collect();
-        let mut senders: Vec<NodeId> = members
-            .iter()
-            .filter(|(node, member)| {
-                member.is_alive() && **node != self.context.node() && !numbers.is_empty()
-            })
-            .map(|(node, _)| *node)
-            .collect();
+        let is_sender = |node: &NodeId| *node != self.context.node();
+        let alive = members.iter().filter(|(_, member)| member.is_alive());
+        let mut senders: Vec<NodeId> = alive.map(|(node, _)| *node).filter(is_sender).collect();
         senders.shuffle(&mut entropy());
         senders.truncate(SENDERS);
+        let listed = senders
+            .iter()
+            .filter_map(|node| members.get(node)?.listed.as_ref());
+        let sources: Vec<IpAddr> = listed.map(|listed| listed.member.addr.ip()).collect();
+        host.skip_limited(&mut ports, &sources).await;
+        let mut probed: Vec<_> = ports
+            .iter_mut()
+            .filter(|open| open.skipped.is_none())
+            .collect();
+        for open in probed.split_off(probed.len().min(PORTS_MAX)) {
+            open.skipped = Some(SkippedPort::TooMany);
+        }
+        let numbers: Vec<u16> = probed.iter().map(|open| open.port.number).collect();
+        senders.retain(|_| !numbers.is_empty());
         // Behind NAT, the router may change the time to live.
         let address = host
             .setup
@@ -173,6 +223,11 @@ impl PortChecks {
                 senders.push(*sender);
                 open.server.clone_from(&server);
             }
+        }
+        probed.retain(|open| !open.closed_to.is_empty());
+        probed.sort_by_key(|open| open.reached_by.len());
+        for open in probed.into_iter().skip(OBSERVED_MAX) {
+            open.skipped = Some(SkippedPort::Unobserved);
         }
         ports
     }
@@ -247,10 +302,9 @@ impl PortChecks {
         members: &AskedMembers,
         ports: &[PublishedPort],
     ) -> Vec<ProbeFailure> {
-        let closed = ports.iter().filter(|open| !open.closed_to.is_empty());
-        let (to_all, to_some): (Vec<_>, Vec<_>) =
-            closed.partition(|open| open.reached_by.is_empty());
-        let observed = to_all.iter().chain(&to_some).take(OBSERVED_MAX);
+        let observed = ports
+            .iter()
+            .filter(|open| !open.closed_to.is_empty() && open.skipped.is_none());
         let explained = join_all(observed.map(|open| self.explain_port(members, open))).await;
         explained.into_iter().flatten().collect()
     }
@@ -341,6 +395,41 @@ impl PortChecks {
 }
 
 impl OwnHost {
+    /// Marks the ports at which the probes of these senders could count towards a ban.
+    async fn skip_limited(&self, ports: &mut [PublishedPort], senders: &[IpAddr]) {
+        let probed = Vec::from_iter(ports.iter_mut().filter(|open| open.skipped.is_none()));
+        let Some(own) = self.setup.address.filter(|own| !own.is_loopback()) else {
+            return;
+        };
+        if probed.is_empty() || senders.is_empty() {
+            return;
+        }
+        let family = Family::of(own);
+        let rules = async {
+            let host = Inspector::open(None).await.ok()?;
+            let (rules, error) = firewall::read(&host, &[family], firewall::BRIEF_LIMIT).await;
+            error.is_none().then_some(rules)
+        };
+        let rules = rules.await;
+        for open in probed {
+            let is_counted = |rules: &Firewall, sender: &IpAddr| {
+                rules.counts_sender(&IncomingPacket {
+                    port: open.port,
+                    family,
+                    interface: None,
+                    // A member with a tunnel may send from another address.
+                    source: Some(*sender).filter(|sender| self.setup.peers.contains(sender)),
+                    destination: None,
+                })
+            };
+            open.skipped = match &rules {
+                Some(rules) => (senders.iter().any(|sender| is_counted(rules, sender)))
+                    .then_some(SkippedPort::RateLimit),
+                None => Some(SkippedPort::UnknownRules),
+            };
+        }
+    }
+
     /// Returns what the rules of the firewall show about a port for which no member has reported a failure.
     pub(super) async fn predict_port(
         &self,
@@ -353,23 +442,26 @@ impl OwnHost {
         let title = &open.title;
         let own = self.setup.address?;
         if open.reached_by.is_empty()
-            && let Some(owner) = closed_to_all(firewall, open.port, own)
+            && let Some(closed) = closed_to_all(firewall, open.port, own)
         {
-            return Some(closed_port(&owner, title, open.port));
+            return Some(closed.finding(firewall, title));
         }
         let (other, version) = if own.is_ipv4() {
             (Ipv6Addr::UNSPECIFIED.into(), 6)
         } else {
             (Ipv4Addr::UNSPECIFIED.into(), 4)
         };
-        if let Some(owner) = closed_to_all(firewall, open.port, other) {
-            let text = format!("{} closes {title} for IPv{version}", owner.describe());
+        if let Some(closed) = closed_to_all(firewall, open.port, other) {
+            let text = format!(
+                "{} closes {title} for IPv{version}",
+                closed.owner.describe()
+            );
             return Some(Check::Firewall.warning(text));
         }
         let host = Inspector::open(None).await.ok()?;
         let interface = host.route(outside(own), None).await;
         let interface = interface.or_else(|| outer_interfaces(own).pop_first());
-        let owner = dropping(firewall, open.port, own, interface, Some(outside(own)))?;
+        let owner = dropping(firewall, open.port, own, interface, Some(outside(own)))?.owner;
         Some(Check::Firewall.warning(format!(
             "{title} is open only to some senders in {}",
             owner.describe()
@@ -404,14 +496,14 @@ impl OwnHost {
             may_accept_others: closed_to_all(firewall, port, peer).is_none(),
             predicted: of_peer
                 .into_iter()
-                .map(|owner| (owner.clone(), closed_port(&owner, "it", port)))
+                .map(|closed| (closed.owner.clone(), closed.finding(firewall, "it")))
                 .collect(),
         }
     }
 }
 
 /// Returns a chain that drops the packets of all senders, if one does at each interface. `family` is any address.
-fn closed_to_all(firewall: &Firewall, port: Port, family: IpAddr) -> Option<FirewallOwner> {
+fn closed_to_all(firewall: &Firewall, port: Port, family: IpAddr) -> Option<ClosedPort> {
     let interfaces = outer_interfaces(family).into_iter();
     let owners = interfaces.map(|name| dropping(firewall, port, family, Some(name), None));
     owners.collect::<Option<Vec<_>>>()?.pop()
@@ -423,7 +515,7 @@ fn dropping(
     family: IpAddr,
     interface: Option<String>,
     source: Option<IpAddr>,
-) -> Option<FirewallOwner> {
+) -> Option<ClosedPort> {
     let packet = IncomingPacket {
         port,
         family: Family::of(family),
@@ -431,7 +523,8 @@ fn dropping(
         source,
         destination: None,
     };
-    firewall.dropping(&packet).pop()
+    let owner = firewall.dropping(&packet).pop()?;
+    Some(ClosedPort { owner, packet })
 }
 
 /// Returns the interfaces at which clients may arrive.
@@ -443,9 +536,17 @@ fn outer_interfaces(family: IpAddr) -> BTreeSet<String> {
         .collect()
 }
 
-fn closed_port(owner: &FirewallOwner, title: &str, port: Port) -> Finding {
-    let finding = Check::Firewall.problem(format!("{} closes {title}", owner.describe()));
-    finding.fixed_by(owner.command([port].into_iter()))
+/// A packet to a published port, and the chain that drops it.
+struct ClosedPort {
+    owner: FirewallOwner,
+    packet: IncomingPacket,
+}
+
+impl ClosedPort {
+    fn finding(&self, firewall: &Firewall, title: &str) -> Finding {
+        let finding = Check::Firewall.problem(format!("{} closes {title}", self.owner.describe()));
+        finding.opened_by(firewall::open_for_all(firewall, &self.owner, &self.packet))
+    }
 }
 
 async fn open_ports(host: &OwnHost, services: &[Service], node: &str) -> Vec<PublishedPort> {
@@ -476,13 +577,16 @@ async fn open_ports(host: &OwnHost, services: &[Service], node: &str) -> Vec<Pub
             .filter(|(_, port)| listening.contains(&port.number))
         {
             let on = &service.spec.on;
+            let address = host.setup.address;
+            let is_at_node = address.is_some_and(|own| on.is_empty() || on.contains(&own));
             ports.push(PublishedPort {
                 port,
                 title: format!("port {port} of service {} on {node}", service.name),
-                is_at_node: host
-                    .setup
-                    .address
-                    .is_some_and(|own| on.is_empty() || on.contains(&own)),
+                is_at_node,
+                skipped: match protocol {
+                    PortProtocol::Udp => Some(SkippedPort::Udp),
+                    PortProtocol::Tcp => (!is_at_node).then_some(SkippedPort::OtherAddress),
+                },
                 reached_by: Vec::new(),
                 closed_to: Vec::new(),
                 has_stalled: false,

@@ -113,10 +113,10 @@ impl PortChecks {
                 .fixed_by(found.command),
             Some(note) if senders.is_empty() => TraceStage::Filter.skipped(note.text),
             Some(note) => TraceStage::Filter.passed(format!("{reached}; {}", note.text)),
-            None if senders.is_empty() => {
-                TraceStage::Filter.skipped("no other member can probe the port")
-            }
-            None => TraceStage::Filter.passed(reached),
+            None => match open.skipped() {
+                Some(reason) => TraceStage::Filter.skipped(reason.to_string()),
+                None => TraceStage::Filter.passed(reached),
+            },
         })
     }
 

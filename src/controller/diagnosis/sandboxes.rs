@@ -23,6 +23,7 @@ use weft_core::{
     tables::CONTAINER_LABELS,
 };
 use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
+use weft_store::StoredEndpoint;
 
 use super::DiagnosisInputs;
 use crate::{
@@ -37,7 +38,7 @@ const REMAINING_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of servers. Further containers are not probed.
 const SERVERS_MAX: usize = 256;
 /// The ports of applications. The resolvers of the engine and of Weft listen on higher ones.
-const APPLICATION_PORTS: std::ops::Range<u16> = 1..32_768;
+pub(super) const APPLICATION_PORTS: std::ops::Range<u16> = 1..32_768;
 /// The DNS process in the client would take a connection to this port.
 const DNS_PORT: u16 = 53;
 /// Number of listening sockets of a container that are used.
@@ -50,6 +51,31 @@ pub(super) struct OwnSandbox {
     pub(super) path: Option<String>,
     pub(super) inspector: Inspector,
     pub(super) expected: ExpectedInterface,
+}
+
+/// Why an endpoint gets no probes.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoSandbox {
+    #[error("the endpoint has no interface")]
+    NotPlaced,
+    #[error("the label {}=false excludes the container", labels::PROBE)]
+    Excluded,
+    #[error("a virtual machine answers no probes")]
+    VirtualMachine,
+    #[error("cannot open the namespace: {0}")]
+    Unopened(#[from] io::Error),
+}
+
+/// The answer to a request for a server.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum ServerAnswer {
+    Target(ProbeTarget),
+    /// Release 0.4.0 neither sends nor reads it.
+    Failed {
+        name: Name,
+        reason: String,
+    },
 }
 
 /// Where a container answers probes.
@@ -100,20 +126,40 @@ impl ProbeSandboxes {
         network: &NetworkRecord,
         id: EndpointId,
     ) -> Result<Option<OwnSandbox>, ControllerError> {
+        Ok(self.try_sandbox(network, id).await?.ok())
+    }
+
+    /// As [`Self::open_sandbox`], with the reason.
+    pub(super) async fn try_sandbox(
+        &self,
+        network: &NetworkRecord,
+        id: EndpointId,
+    ) -> Result<Result<OwnSandbox, NoSandbox>, ControllerError> {
         let stored = self.store.own_endpoint_by_id(network.id, id).await?;
         let sandbox = self.store.access(move |store| store.sandbox(id)).await?;
         let Some((stored, sandbox)) = stored.filter(|stored| stored.joined).zip(sandbox) else {
-            return Ok(None);
+            return Ok(Err(NoSandbox::NotPlaced));
         };
+        Ok(self.enter(network, stored, sandbox.path).await)
+    }
+
+    async fn enter(
+        &self,
+        network: &NetworkRecord,
+        stored: StoredEndpoint,
+        path: String,
+    ) -> Result<OwnSandbox, NoSandbox> {
+        let id = stored.record.id;
         let of_container = record(&stored, CONTAINER_LABELS).unwrap_or_default();
-        let is_excluded = of_container
-            .get(labels::PROBE)
-            .is_some_and(|value| parse_boolean(value) == Some(false));
-        // The sandbox of a virtual machine is not a path.
-        let path = Some(Path::new(&sandbox.path)).filter(|path| path.is_absolute() && !is_excluded);
-        let Some(open) = path.and_then(|path| OpenSandbox::at(path).ok()?) else {
-            return Ok(None);
-        };
+        let label = of_container.get(labels::PROBE);
+        if label.is_some_and(|value| parse_boolean(value) == Some(false)) {
+            return Err(NoSandbox::Excluded);
+        }
+        if !Path::new(&path).is_absolute() {
+            return Err(NoSandbox::VirtualMachine);
+        }
+        let open = OpenSandbox::at(Path::new(&path))?;
+        let open = open.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let missing = self.publisher.missing_address(id);
         // With both families, it may have just disabled IPv6 on purpose.
         let lacks_ipv6 = stored.record.addresses().count() > 1 && open.has_disabled_ipv6();
@@ -127,14 +173,12 @@ impl ProbeSandboxes {
             mac: stored.record.mac,
             peer_mac: None,
         };
-        let path = (!open.is_host()).then_some(sandbox.path);
-        let opened = Inspector::open(Some(open)).await.ok();
-        Ok(opened.map(|inspector| OwnSandbox {
+        Ok(OwnSandbox {
             endpoint: id,
-            path,
-            inspector,
+            path: (!open.is_host()).then_some(path),
+            inspector: Inspector::open(Some(open)).await?,
             expected,
-        }))
+        })
     }
 
     /// Returns the namespace of a network with its path; `None` if this host has no endpoint in it.
@@ -145,12 +189,13 @@ impl ProbeSandboxes {
         Some((path, inspector.ok()?))
     }
 
-    /// Lets these containers answer probes for [`SERVED_FOR`]. Returns those that do.
+    /// Lets these containers answer probes for [`SERVED_FOR`]. The node of an endpoint reports if it has no namespace.
     pub(super) async fn serve_probes(
         &self,
         network: NetworkId,
         endpoints: &[EndpointId],
-    ) -> Result<Vec<ProbeTarget>, ControllerError> {
+        with_failures: bool,
+    ) -> Result<Vec<ServerAnswer>, ControllerError> {
         let network = self.context.network_by_id(network).await?;
         let mut targets = Vec::new();
         for id in endpoints {
@@ -158,10 +203,11 @@ impl ProbeSandboxes {
             let sandbox = self.open_sandbox(&network, *id).await?;
             if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.path.is_some()) {
                 match self.servers.serve(&sandbox).await {
-                    Ok(target) => targets.push(target),
-                    Err(error) => {
-                        tracing::debug!(endpoint = %id, %error, "cannot answer probes in a container, skipped");
-                    }
+                    Ok(target) => targets.push(ServerAnswer::Target(target)),
+                    Err(error) => targets.extend(with_failures.then(|| ServerAnswer::Failed {
+                        name: sandbox.expected.endpoint,
+                        reason: format!("cannot answer probes in the container: {error}"),
+                    })),
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! `weft trace`: finds both ends of a connection, and asks their nodes.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use futures_util::future::join_all;
 use schemars::JsonSchema;
@@ -157,22 +157,48 @@ impl ConnectionTracer {
             return Ok(traced.map(without_policy));
         }
         let index = self.name_index().await?;
-        let directory = self.directory(&members, &index).await?;
-        let mut plans = match directory.plan_with_index(&index, source, destination, port) {
+        let mut directory = self.directory(&members, &index).await?;
+        let plans = match directory.plan_with_index(&index, source, destination, port) {
             Ok(Ok(plans)) => plans,
             Ok(Err(failed)) => return Ok(Ok(without_policy(failed))),
             Err(error) => return Ok(Err(error)),
         };
+        let (mut traced, resolved) = self.follow(&members, plans).await?;
+        // Two containers can share several networks, and only the answer of DNS shows which one a client uses.
+        if traced
+            .trace
+            .failure()
+            .is_some_and(|step| step.step == TraceStage::Name)
+        {
+            directory.networks.retain(|network| {
+                let mut subnets = network.subnets.iter();
+                subnets.any(|subnet| resolved.iter().any(|ip| subnet.prefix.0.contains(ip)))
+            });
+            if let Ok(Ok(plans)) = directory.plan_with_index(&index, source, destination, port) {
+                (traced, _) = self.follow(&members, plans).await?;
+            }
+        }
+        Ok(Ok(traced))
+    }
+
+    /// Returns the first trace that fails, or else the first one, and the addresses that DNS has returned to its source.
+    async fn follow(
+        &self,
+        members: &AskedMembers,
+        mut plans: Vec<TracePlan<'_>>,
+    ) -> Result<(PolicyTrace, Vec<IpAddr>), ControllerError> {
         let mut policy_steps = Vec::new();
         for plan in &mut plans {
             policy_steps.push(self.policy_step(plan).await?);
         }
         let paths = plans.iter().zip(policy_steps).map(async |(plan, policy)| {
             let (source, target) = tokio::join!(
-                self.ask_end(&members, plan.source.node, &plan.outgoing),
-                self.ask_end(&members, plan.target.node, &plan.incoming)
+                self.ask_end(members, plan.source.node, &plan.outgoing),
+                self.ask_end(members, plan.target.node, &plan.incoming)
             );
             let route = source.as_ref().ok().and_then(|end| end.path.clone());
+            let sandbox = source.iter().find_map(|end| end.facts.sandbox.as_ref());
+            let resolved = sandbox.and_then(|sandbox| sandbox.resolved.clone()?.ok());
             let path = TracedPath {
                 plan,
                 source: source.map(|end| end.facts),
@@ -183,12 +209,15 @@ impl ConnectionTracer {
             if let Some((tunnel, route)) = tunnel.zip(route) {
                 tunnel.text = format!("{}; path: {route}", tunnel.text);
             }
-            PolicyTrace::new(trace, policy)
+            (
+                PolicyTrace::new(trace, policy),
+                resolved.unwrap_or_default(),
+            )
         });
         let traces = join_all(paths.collect::<Vec<_>>()).await.into_iter();
-        Ok(Ok(traces
-            .min_by_key(|traced| traced.trace.failure().is_none())
-            .unwrap_or_default()))
+        Ok(traces
+            .min_by_key(|(traced, _)| traced.trace.failure().is_none())
+            .unwrap_or_default())
     }
 
     /// Returns `None` in an open network. A connection without a permission is not attempted, because it would be recorded.

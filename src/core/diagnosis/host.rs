@@ -10,9 +10,7 @@ use ipnet::IpNet;
 use super::{
     Check, Finding,
     firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
-    list,
-    packets::PacketHook,
-    quote,
+    list, quote,
 };
 use crate::{
     model::{Family, Port, PortProtocol},
@@ -134,7 +132,7 @@ impl HostFacts {
                 .iter()
                 .filter(|((port, is_inside), _)| *is_inside || !closed.contains(port));
             let openings: Vec<_> = allowed
-                .filter_map(|(_, dropped)| self.opening(dropped))
+                .filter_map(|(_, dropped)| Some((self.opening(dropped)?, *dropped.first()?)))
                 .collect();
             let mut finding = Check::Firewall.problem(text);
             if openings.len() < flows.len() {
@@ -145,7 +143,7 @@ impl HostFacts {
                 };
             }
             if !openings.is_empty() {
-                finding.command = Some(owner.command_for(PacketHook::Input, &openings));
+                finding = finding.opened_by(self.firewall.opening_command(&owner, &openings));
             }
             let finding = ports.iter().fold(finding, |finding, port| {
                 finding.explaining(match port.protocol {

@@ -217,6 +217,16 @@ impl Finding {
         self
     }
 
+    /// Adds the result of [`firewall::Firewall::opening_command`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn opened_by(mut self, command: Option<String>) -> Self {
+        if command.is_none() {
+            self.text += "; change the rule that denies it";
+        }
+        Self { command, ..self }
+    }
+
     /// Adds checks that fail because of it.
     #[must_use]
     pub fn explaining(mut self, checks: &[Check]) -> Self {

@@ -1,11 +1,11 @@
 //! The firewall of the host decides about both ports in the same way.
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Namespace, inside};
+use cluster_tests::cluster::Namespace;
 
 use super::{Lab, addresses, compare, exchange, failures, run};
 use crate::{
-    diagnosis::{START_FIREWALLD, START_UFW, WITH_FIREWALLS},
+    diagnosis::{START_FIREWALLD, START_UFW, with_firewalls},
     servers::connect,
 };
 
@@ -80,16 +80,18 @@ async fn firewalls_treat_both_ports_alike() -> anyhow::Result<()> {
     }
 
     let trusted = "firewall-cmd --zone trusted --add-source 192.0.2.0/30";
-    with_firewalls(&lab, 1, &format!("{START_FIREWALLD}\n{trusted}"))?;
+    with_firewalls(lab.host(1)?, &format!("{START_FIREWALLD}\n{trusted}"))?;
     check(&lab, "firewalld", 1, false)?;
     let open =
         "for port in 8080 9080; do firewall-cmd --add-port $port/tcp --add-port $port/udp; done";
-    with_firewalls(&lab, 1, &format!("{START_FIREWALLD}\n{trusted}; {open}"))?;
+    with_firewalls(
+        lab.host(1)?,
+        &format!("{START_FIREWALLD}\n{trusted}; {open}"),
+    )?;
     check(&lab, "firewalld with the ports", 1, true)?;
 
     with_firewalls(
-        &lab,
-        0,
+        lab.host(0)?,
         &format!(
             "{START_UFW}; ufw allow from 192.0.2.0/30; ufw limit 8080/tcp; ufw limit 9080/tcp"
         ),
@@ -119,20 +121,4 @@ fn check(lab: &Lab, case: &str, at: usize, is_open: bool) -> anyhow::Result<()> 
         }
     }
     Ok(())
-}
-
-/// The rules stay when the script and its processes have ended.
-fn with_firewalls(lab: &Lab, at: usize, script: &str) -> anyhow::Result<String> {
-    let script = format!("{WITH_FIREWALLS}\n{script}");
-    let line = [
-        "unshare",
-        "--mount",
-        "--pid",
-        "--kill-child",
-        "--mount-proc",
-        "sh",
-        "-ec",
-        &script,
-    ];
-    inside(&lab.host(at)?.path(), &line)
 }

@@ -111,7 +111,7 @@ impl ConnectionChecks {
         } = &mut probe.kind
         {
             let served = self.request_servers(members, &probe.network, *node, vec![target.id]);
-            let served = served.await.ok()?.pop()?;
+            let served = served.await.ok()?.0.pop()?;
             let closed_port = served.closed_port;
             *server = if matches!(server, ProbeServer::OwnPort { .. }) {
                 to.set_port(served.own_port);

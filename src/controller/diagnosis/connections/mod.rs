@@ -2,6 +2,7 @@
 //! port to its backends. A node probes a random sample if it has more pairs than its budget.
 
 mod failures;
+mod unprobed;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,23 +18,25 @@ use weft_core::{
     model::{EndpointId, EndpointRecord, NetworkRecord, NodeId, PortProtocol},
     policy::PolicySnapshot,
     services::{hosts::is_host, names::DOMAIN},
-    tables::ENDPOINTS,
+    tables::{ENDPOINTS, HOSTS},
 };
 use weft_dns::SandboxDns;
 use weft_transport::{Handle, clock::entropy};
 
+use self::unprobed::Unprobed;
 use super::{
     DiagnosisInputs, backends,
     calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisClient, DiagnosisQuery},
     host::tcp,
     observation::PacketObserver,
     probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
-    sandboxes::{OwnSandbox, ProbeSandboxes, ProbeTarget, SERVED_FOR},
+    sandboxes::{NoSandbox, OwnSandbox, ProbeSandboxes, ProbeTarget, SERVED_FOR, ServerAnswer},
 };
 use crate::{
     Context, ControllerError, Policies, Service, Services,
     cluster::AskError,
     context::{OVERLAY, local_store::LocalStore},
+    endpoints::properties::record,
 };
 
 /// For each pair of the budget, the number of own containers with a checked interface and name.
@@ -134,18 +137,12 @@ impl ConnectionChecks {
         network: Arc<NetworkRecord>,
         pairs: usize,
     ) -> Result<FirstAttempts, ControllerError> {
-        let mut own = self.store.own_endpoints(network.id).await?;
-        own.shuffle(&mut entropy());
-        let mut sources = Vec::new();
-        for stored in own.iter().take(pairs * CONTAINERS_PER_PAIR) {
-            sources.extend(
-                self.sandboxes
-                    .open_sandbox(&network, stored.record.id)
-                    .await?
-                    .map(Arc::new),
-            );
-        }
+        let mut unprobed = Unprobed::default();
+        let sources = self.open_sources(&network, pairs, &mut unprobed).await?;
         let mut services = self.services.list(Some(network.name.as_str())).await?;
+        for service in &services {
+            unprobed.add_service(service);
+        }
         services.shuffle(&mut entropy());
         services.truncate(pairs.div_ceil(CLIENTS_MAX));
         let containers = self
@@ -201,7 +198,40 @@ impl ConnectionChecks {
             }
         }
         all.append(FirstAttempts::of(to_services).await);
+        unprobed.report(&network.name, &mut all.diagnosis);
         Ok(all)
+    }
+
+    /// Opens a sample of the own endpoints.
+    async fn open_sources(
+        &self,
+        network: &NetworkRecord,
+        pairs: usize,
+        unprobed: &mut Unprobed,
+    ) -> Result<Vec<Arc<OwnSandbox>>, ControllerError> {
+        let mut own = self.store.own_endpoints(network.id).await?;
+        for host in own.iter().filter_map(|stored| record(stored, HOSTS)) {
+            unprobed.add_host_ports(&host.allowed);
+        }
+        own.shuffle(&mut entropy());
+        let mut sources = Vec::new();
+        for stored in own.iter().take(pairs * CONTAINERS_PER_PAIR) {
+            match self
+                .sandboxes
+                .try_sandbox(network, stored.record.id)
+                .await?
+            {
+                Ok(sandbox) => {
+                    if sandbox.path.is_some() {
+                        unprobed.add_ports_of(&sandbox).await;
+                    }
+                    sources.push(Arc::new(sandbox));
+                }
+                Err(NoSandbox::NotPlaced) => {}
+                Err(reason) => unprobed.add_endpoint(&stored.record.name, reason.to_string()),
+            }
+        }
+        Ok(sources)
     }
 
     /// Returns a sample of the containers of a network, with some backends of each of these services.
@@ -294,11 +324,11 @@ impl ConnectionChecks {
             .iter()
             .map(|container| container.record.id)
             .collect();
-        let targets = match self
+        let (targets, unprobed) = match self
             .request_servers(members, network, node, endpoints)
             .await
         {
-            Ok(targets) => targets,
+            Ok(answered) => answered,
             Err(error) => return (FirstAttempts::unasked(members, node, &error), Vec::new()),
         };
         let has_published = containers
@@ -323,7 +353,9 @@ impl ConnectionChecks {
                 }),
             );
         }
-        (FirstAttempts::of(probes).await, targets)
+        let mut attempts = FirstAttempts::of(probes).await;
+        unprobed.report(&network.name, &mut attempts.diagnosis);
+        (attempts, targets)
     }
 
     async fn request_servers(
@@ -332,16 +364,25 @@ impl ConnectionChecks {
         network: &NetworkRecord,
         node: NodeId,
         endpoints: Vec<EndpointId>,
-    ) -> Result<Vec<ProbeTarget>, AskError> {
+    ) -> Result<(Vec<ProbeTarget>, Unprobed), AskError> {
         const { assert!(BRIEF_ANSWER_WITHIN.as_secs() * 2 <= SERVED_FOR.as_secs()) };
         let query = DiagnosisQuery::Serve {
             network: network.id,
             endpoints,
+            with_failures: true,
         };
         let member = members.get(&node).ok_or(AskError::Down)?;
-        self.client
-            .ask_within(member, &query, BRIEF_ANSWER_WITHIN)
-            .await
+        let answers =
+            self.client
+                .ask_within::<Vec<ServerAnswer>>(member, &query, BRIEF_ANSWER_WITHIN);
+        let (mut targets, mut unprobed) = (Vec::new(), Unprobed::default());
+        for answer in answers.await? {
+            match answer {
+                ServerAnswer::Target(target) => targets.push(target),
+                ServerAnswer::Failed { name, reason } => unprobed.add_endpoint(&name, reason),
+            }
+        }
+        Ok((targets, unprobed))
     }
 }
 

@@ -29,6 +29,11 @@ pub const SETTINGS: [(&str, Family, &str, &str); 6] = [
     ("ipv6/conf/all/forwarding", Family::V6, "0", "1"),
 ];
 
+/// The table of the tunnel guard. In the hook `Input`, it only filters by the reverse path.
+const GUARD_TABLE: &str = "weft-guard";
+const ASYMMETRIC: &str =
+    "because its route to the sender uses another interface: make the routes symmetric";
+
 /// What a node has observed in one namespace while a probe was repeated.
 #[derive(Debug)]
 pub struct PlaceFacts {
@@ -48,6 +53,8 @@ pub struct PlaceFacts {
     pub legacy_rules: Vec<TracedRule>,
     /// Whether the reverse path filter has dropped a packet meanwhile.
     pub has_filtered: bool,
+    /// The same for a listening socket with a full accept queue.
+    pub has_overflowed: bool,
     pub route: Option<RouteFacts>,
     /// Those of [`SETTINGS`] that stop traffic, each with its value and its default.
     pub settings: Vec<(String, &'static str, &'static str)>,
@@ -85,7 +92,9 @@ impl PlaceFacts {
             self.rule_cause(),
             self.route_cause(),
             self.setting_cause(),
+            self.guard_cause(),
             self.routing_cause(),
+            self.accept_cause(),
             self.neighbour_cause(),
         ];
         PlaceReport {
@@ -154,6 +163,30 @@ impl PlaceFacts {
         Some(cause(format!("{place} is not as desired: {difference}")))
     }
 
+    fn guard_cause(&self) -> Option<Cause> {
+        let is_filtered = self.own_passages().any(|(passage, _)| {
+            passage.hook == PacketHook::Input
+                && matches!(&passage.end, PassageEnd::Dropped(rule) if rule.table == GUARD_TABLE)
+        });
+        let text = format!("the tunnel guard of {} drops them, {ASYMMETRIC}", self.name);
+        is_filtered.then(|| self.cause(CauseKind::Routing, Check::Routes, text))
+    }
+
+    /// Finds a server that has received the packets, and has not answered.
+    fn accept_cause(&self) -> Option<Cause> {
+        let mut passages = self.own_passages();
+        let is_received = passages.any(|(passage, _)| {
+            passage.hook == PacketHook::Input && passage.end == PassageEnd::Passed
+        });
+        let has_answered = self.sightings().iter().any(|sighting| sighting.is_reply);
+        let text = format!(
+            "the accept queue of the server in {} is full: its program accepts no connections, or too few",
+            self.name
+        );
+        (self.has_overflowed && is_received && !has_answered)
+            .then(|| self.cause(CauseKind::Process, Check::Services, text))
+    }
+
     /// Finds packets that have left the hook `Prerouting` and entered no further one, and those with a translated source.
     fn routing_cause(&self) -> Option<Cause> {
         let place = &self.name;
@@ -181,7 +214,8 @@ impl PlaceFacts {
             return None;
         }
         Some(if self.has_filtered {
-            let text = format!("the reverse path filter (rp_filter) of {place} drops them");
+            let text =
+                format!("the reverse path filter (rp_filter) of {place} drops them, {ASYMMETRIC}");
             cause(Check::RpFilter, text)
         } else {
             let text = format!("they arrive at {place}, where the routing discards them");

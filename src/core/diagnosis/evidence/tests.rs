@@ -153,6 +153,7 @@ fn sender(end: PassageEnd) -> PlaceFacts {
         passages: Ok(BTreeMap::from([(passage, 1)])),
         legacy_rules: Vec::new(),
         has_filtered: false,
+        has_overflowed: false,
         route: None,
         settings: Vec::new(),
         differences: Vec::new(),

@@ -90,7 +90,7 @@ impl Opening {
     fn for_ufw(&self) -> Vec<String> {
         let Port { protocol, number } = self.port;
         if self.peers.is_empty() {
-            return vec![format!("ufw prepend allow {}", self.port)];
+            return vec![format!("ufw allow {}", self.port)];
         }
         let allow =
             |peer| format!("ufw prepend allow from {peer} to any port {number} proto {protocol}");
@@ -113,7 +113,7 @@ impl Opening {
         self.peer_texts().into_iter().map(allow).collect()
     }
 
-    fn for_iptables(&self, hook: PacketHook) -> String {
+    pub(super) fn for_iptables(&self, hook: PacketHook) -> String {
         let Port { protocol, number } = self.port;
         let peers = match self.peer_texts().join(",") {
             peers if peers.is_empty() => peers,
@@ -128,7 +128,7 @@ impl Opening {
         format!("{peers} -p {protocol} {port} -j ACCEPT")
     }
 
-    fn for_nftables(&self, hook: PacketHook) -> String {
+    pub(super) fn for_nftables(&self, hook: PacketHook) -> String {
         let Port { protocol, number } = self.port;
         let ip = if self.is_ipv6() { "ip6" } else { "ip" };
         let side = if hook.is_incoming() { "saddr" } else { "daddr" };

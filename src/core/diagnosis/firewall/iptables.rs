@@ -6,8 +6,8 @@ use super::{Condition, Firewall, FirewallOwner, FirewallRule, PacketField, RuleA
 use crate::model::Family;
 
 /// Targets after which the packet continues with the next rule.
-const CONTINUING: [&str; 9] = [
-    "AUDIT", "CONNMARK", "CT", "LOG", "MARK", "NFLOG", "SET", "TCPMSS", "TRACE",
+const CONTINUING: [&str; 8] = [
+    "AUDIT", "CONNMARK", "CT", "LOG", "MARK", "NFLOG", "TCPMSS", "TRACE",
 ];
 /// Matches that have no condition apart from their options.
 const KNOWN_MATCHES: [&str; 9] = [
@@ -26,6 +26,7 @@ impl Firewall {
     /// Adds the tables that `PROGRAM-save` has printed.
     pub fn add_iptables(&mut self, program: &str, family: Family, saved: &str) {
         let mut tables: Vec<(&str, RuleTable)> = Vec::new();
+        let mut numbers = BTreeMap::<_, u64>::new();
         for line in saved.lines() {
             if let Some(name) = line.strip_prefix('*') {
                 let table = RuleTable {
@@ -55,9 +56,12 @@ impl Firewall {
                     hooked.push((chain[1..].to_owned(), owner, *policy == "ACCEPT"));
                 }
                 ["-A", chain, options @ ..] => {
-                    let rule = read_rule(options, table);
+                    let number = numbers.entry((*name, *chain)).or_default();
+                    *number += 1;
+                    let mut read = Vec::new();
+                    let verdict = read_rule(options, table, *number, &mut read);
                     let rules = table.chains.entry((*chain).to_owned()).or_default();
-                    rules.extend(rule);
+                    rules.extend(read.into_iter().chain(verdict));
                 }
                 _ => {}
             }
@@ -86,8 +90,20 @@ fn words(line: &str) -> Vec<&str> {
     words
 }
 
-/// Returns `None` for a rule without a verdict.
-fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
+/// Returns `None` for a rule without a verdict. Adds the parts that count packets for their sender to `counting`.
+fn read_rule(
+    options: &[&str],
+    table: &RuleTable,
+    position: u64,
+    counting: &mut Vec<FirewallRule>,
+) -> Option<FirewallRule> {
+    let mut count = |conditions: &Vec<Condition>| {
+        counting.push(FirewallRule {
+            conditions: conditions.clone(),
+            action: RuleAction::Count,
+            position,
+        });
+    };
     let (mut conditions, mut is_negated) = (Vec::new(), false);
     let mut options = options.iter().copied();
     let action = loop {
@@ -102,6 +118,10 @@ fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
                 "RETURN" => break RuleAction::Return,
                 chain if table.chains.contains_key(chain) => {
                     break RuleAction::Jump(chain.to_owned());
+                }
+                "SET" => {
+                    count(&conditions);
+                    return None;
                 }
                 target if CONTINUING.contains(&target) => return None,
                 _ => break RuleAction::Accept,
@@ -120,7 +140,11 @@ fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
             "-d" | "--dst-range" => PacketField::Destination,
             "--dport" | "--dports" => PacketField::Port,
             "--state" | "--ctstate" | "--dst-type" => PacketField::Kind,
-            _ => {
+            option => {
+                // These belong to the matches `recent` and `hashlimit`.
+                if ["--set", "--hashlimit-name"].contains(&option) {
+                    count(&conditions);
+                }
                 is_negated = false;
                 conditions.push(Condition::unknown());
                 continue;
@@ -135,5 +159,9 @@ fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
             ..Condition::new(field, values.split(','))
         });
     };
-    Some(FirewallRule { conditions, action })
+    Some(FirewallRule {
+        conditions,
+        action,
+        position,
+    })
 }

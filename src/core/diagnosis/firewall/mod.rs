@@ -7,6 +7,7 @@ mod commands;
 mod iptables;
 mod nftables;
 mod relay;
+mod senders;
 #[cfg(test)]
 mod tests;
 
@@ -43,6 +44,15 @@ struct CheckedPacket<'a> {
     headers: &'a IncomingPacket,
     /// The source port of a relayed packet, which leaves the host as a reply without a socket. `None` for an incoming packet.
     relay_port: Option<u16>,
+}
+
+impl<'a> From<&'a IncomingPacket> for CheckedPacket<'a> {
+    fn from(headers: &'a IncomingPacket) -> Self {
+        Self {
+            headers,
+            relay_port: None,
+        }
+    }
 }
 
 /// The tables of one network namespace.
@@ -90,6 +100,8 @@ struct RuleTable {
 struct FirewallRule {
     conditions: Vec<Condition>,
     action: RuleAction,
+    /// Its number in a chain of iptables, or its handle in nftables.
+    position: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -99,6 +111,8 @@ enum RuleAction {
     Return,
     Jump(String),
     Goto(String),
+    /// Counts the packet for its sender, and continues.
+    Count,
 }
 
 /// Whether a field has one of the values.
@@ -143,11 +157,13 @@ impl Outcomes {
 impl Firewall {
     /// Returns the owners of the chains that drop a packet.
     pub fn dropping(&self, packet: &IncomingPacket) -> Vec<FirewallOwner> {
-        let mut owners = Vec::new();
-        let packet = CheckedPacket {
-            headers: packet,
-            relay_port: None,
-        };
+        let chains = self.dropping_chains(packet).into_iter();
+        chains.map(|(.., owner)| owner).collect()
+    }
+
+    fn dropping_chains(&self, packet: &IncomingPacket) -> Vec<(&RuleTable, &str, FirewallOwner)> {
+        let mut chains = Vec::new();
+        let packet = CheckedPacket::from(packet);
         for table in self.tables_of(packet.headers.family) {
             for (chain, owner, policy_accepts) in &table.inputs {
                 let mut visited = BTreeMap::new();
@@ -155,17 +171,17 @@ impl Firewall {
                 if outcomes.may_pass(*policy_accepts) {
                     continue;
                 }
-                owners.push(
-                    match table.chains.contains_key("ufw-before-input")
-                        || table.chains.contains_key("ufw6-before-input")
-                    {
-                        true => FirewallOwner::Ufw,
-                        false => firewalld(visited.into_keys()).unwrap_or_else(|| owner.clone()),
-                    },
-                );
+                let is_ufw = table.chains.contains_key("ufw-before-input")
+                    || table.chains.contains_key("ufw6-before-input");
+                let owner = if is_ufw {
+                    FirewallOwner::Ufw
+                } else {
+                    firewalld(visited.into_keys()).unwrap_or_else(|| owner.clone())
+                };
+                chains.push((table, chain.as_str(), owner));
             }
         }
-        owners
+        chains
     }
 
     fn tables_of(&self, family: Family) -> impl Iterator<Item = &RuleTable> {
@@ -222,11 +238,12 @@ impl RuleTable {
                 outcomes.returns = true;
                 break;
             };
-            let results = || rule.conditions.iter().map(|it| it.holds(packet));
-            if results().any(|it| it == Some(false)) {
+            let matches = rule.matches(packet);
+            if matches == Some(false) {
                 continue;
             }
             match &rule.action {
+                RuleAction::Count => continue,
                 RuleAction::Accept => outcomes.accepts = true,
                 RuleAction::Drop => {}
                 RuleAction::Return => outcomes.returns = true,
@@ -243,12 +260,27 @@ impl RuleTable {
                     outcomes.returns |= called.returns;
                 }
             }
-            if results().all(|it| it.is_some()) {
+            if matches.is_some() {
                 break;
             }
         }
         visited.insert(chain, outcomes);
         outcomes
+    }
+}
+
+impl FirewallRule {
+    /// Returns `None` if it depends on more than the packet.
+    fn matches(&self, packet: CheckedPacket<'_>) -> Option<bool> {
+        let mut result = Some(true);
+        for condition in &self.conditions {
+            match condition.holds(packet) {
+                Some(true) => {}
+                Some(false) => return Some(false),
+                None => result = None,
+            }
+        }
+        result
     }
 }
 

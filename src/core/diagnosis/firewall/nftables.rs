@@ -32,7 +32,7 @@ impl Firewall {
             let (sets, mut chains) = (sets.collect(), BTreeMap::<_, Vec<_>>::new());
             for rule in of_kind("rule") {
                 let rules = chains.entry(text(&rule["chain"]).to_owned()).or_default();
-                rules.extend(read_rule(&rule["expr"], &sets));
+                rules.extend(read_rule(rule, &sets));
             }
             let mut known = self
                 .tables
@@ -64,12 +64,22 @@ impl Firewall {
     }
 }
 
-/// Returns one rule for each verdict.
-fn read_rule(statements: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
-    let mut conditions = Vec::new();
-    for statement in items(statements) {
+/// Returns one rule for each verdict, and for each statement that counts packets for their sender.
+fn read_rule(listed: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
+    let position = listed["handle"].as_u64().unwrap_or_default();
+    let rule = |conditions, action| FirewallRule {
+        conditions,
+        action,
+        position,
+    };
+    let (mut rules, mut conditions) = (Vec::new(), Vec::new());
+    for statement in items(&listed["expr"]) {
         if let Some(action) = read_verdict(statement) {
-            return vec![FirewallRule { conditions, action }];
+            rules.push(rule(conditions, action));
+            break;
+        }
+        if counts_sender(statement) {
+            rules.push(rule(conditions.clone(), RuleAction::Count));
         }
         match tagged(statement) {
             Some(("match", test)) => {
@@ -84,25 +94,30 @@ fn read_rule(statements: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
                 conditions.extend(read);
             }
             Some(("vmap", map)) if map["data"]["set"].is_array() => {
-                let rules = items(&map["data"]["set"]).filter_map(|pair| {
+                rules.extend(items(&map["data"]["set"]).filter_map(|pair| {
                     let conditions = [conditions.clone(), read_match(&map["key"], &pair[0], sets)];
-                    Some(FirewallRule {
-                        conditions: conditions.concat(),
-                        action: read_verdict(&pair[1])?,
-                    })
-                });
-                return rules.collect();
+                    Some(rule(conditions.concat(), read_verdict(&pair[1])?))
+                }));
+                break;
             }
             // Their verdict is not known.
             Some(("vmap" | "queue" | "xt", _)) => {
-                let action = RuleAction::Accept;
-                return vec![FirewallRule { conditions, action }];
+                rules.push(rule(conditions, RuleAction::Accept));
+                break;
             }
             Some(("counter" | "log", _)) => {}
             _ => conditions.push(Condition::unknown()),
         }
     }
-    Vec::new()
+    rules
+}
+
+fn counts_sender(statement: &Value) -> bool {
+    match tagged(statement) {
+        Some(("meter" | "set", _)) => true,
+        Some(("xt", extension)) => ["recent", "hashlimit"].contains(&text(&extension["name"])),
+        Some(_) | None => false,
+    }
 }
 
 fn read_verdict(statement: &Value) -> Option<RuleAction> {

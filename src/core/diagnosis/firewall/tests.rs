@@ -46,10 +46,7 @@ fn packet_is_dropped_only_if_no_rule_can_accept_it() {
         ),
         ("-A INPUT -j own\n-A own -j own", false),
     ] {
-        let saved = format!("*filter\n:INPUT DROP [0:0]\n:own - [0:0]\n{rules}\nCOMMIT");
-        let mut firewall = Firewall::default();
-
-        firewall.add_iptables("iptables", Family::V4, &saved);
+        let firewall = iptables(rules);
 
         assert_eq!(
             !firewall.dropping(&packet()).is_empty(),
@@ -90,6 +87,63 @@ fn sets_and_verdict_maps_are_read_and_names_are_quoted() {
 }
 
 #[test]
+fn sender_is_counted_only_on_the_way_of_its_packet() {
+    let limit = "-A INPUT -p udp -m udp --dport 4789 -m recent --set --name DEFAULT";
+    for (rules, is_counted) in [
+        (limit.to_owned(), true),
+        (limit.replace("4789", "22"), false),
+        (limit.replace("--set", "--rcheck"), false),
+        (format!("-A INPUT -s 192.0.2.2 -j ACCEPT\n{limit}"), false),
+        (
+            format!("-A INPUT -m mark --mark 1 -j ACCEPT\n{limit}"),
+            true,
+        ),
+        (
+            "-A INPUT -j own\n-A own -m hashlimit --hashlimit-name a -j DROP".to_owned(),
+            true,
+        ),
+        ("-A INPUT -j SET --add-set seen src".to_owned(), true),
+        ("-A INPUT -m limit --limit 3/min -j LOG".to_owned(), false),
+    ] {
+        assert_eq!(
+            iptables(&rules).counts_sender(&packet()),
+            is_counted,
+            "{rules}"
+        );
+    }
+}
+
+#[test]
+fn opening_for_all_senders_follows_the_bans() {
+    let ban = "-A INPUT -j LOG\n-A INPUT -s 198.51.100.1 -j";
+    for (rules, place) in [
+        (format!("{ban} DROP"), "-A INPUT"),
+        (format!("{ban} DROP\n-A INPUT -j REJECT"), "-I INPUT 3"),
+        (
+            format!("{ban} own\n-A INPUT -j own\n-A own -j DROP"),
+            "-I INPUT 3",
+        ),
+        (
+            "-A INPUT -j own\n-A own -s 198.51.100.1 -j DROP\n-A own -j DROP".to_owned(),
+            "-I own 2",
+        ),
+    ] {
+        let (firewall, packet) = (iptables(&rules), packet());
+        let opening = Opening {
+            port: packet.port,
+            peers: Vec::new(),
+            is_reply: false,
+        };
+
+        let command =
+            firewall.opening_command(&firewall.dropping(&packet)[0], &[(opening, &packet)]);
+
+        let expected = format!("iptables -t filter {place} -p udp --dport 4789 -j ACCEPT");
+        assert_eq!(command, Some(expected), "{rules}");
+    }
+}
+
+#[test]
 fn relayed_packet_is_a_reply_without_a_socket() {
     for (accepted, is_dropped) in [
         ("-m conntrack --ctstate ESTABLISHED", false),
@@ -123,6 +177,13 @@ proptest! {
 
         prop_assert!(firewall.dropping(&packet()).len() <= 1);
     }
+}
+
+fn iptables(rules: &str) -> Firewall {
+    let saved = format!("*filter\n:INPUT DROP [0:0]\n:own - [0:0]\n{rules}\nCOMMIT");
+    let mut firewall = Firewall::default();
+    firewall.add_iptables("iptables", Family::V4, &saved);
+    firewall
 }
 
 fn packet() -> IncomingPacket {

@@ -341,10 +341,15 @@ fn read_address(column: &str) -> Option<SocketAddr> {
 
 /// Returns the number of packets that the reverse path filter has dropped.
 pub(crate) fn filtered_packets() -> Option<u64> {
+    tcp_counter("IPReversePathFilter")
+}
+
+/// Returns a counter of the group `TcpExt`.
+pub(crate) fn tcp_counter(name: &str) -> Option<u64> {
     let counters = fs::read_to_string(format!("{NET}/netstat")).ok()?;
     let mut lines = counters.lines().map(str::split_whitespace);
     let counters: BTreeMap<_, _> = lines.next()?.zip(lines.next()?).collect();
-    counters.get("IPReversePathFilter")?.parse().ok()
+    counters.get(name)?.parse().ok()
 }
 
 fn number(path: &str) -> Option<u64> {

@@ -10,7 +10,7 @@ use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric},
 };
 
-use super::inspect::{filtered_packets, route_request};
+use super::inspect::{filtered_packets, route_request, tcp_counter};
 use crate::{
     core::{
         diagnosis::{
@@ -137,6 +137,18 @@ impl Inspector {
     #[doc(hidden)]
     pub fn filtered_packets(&self) -> Option<u64> {
         self.visit(|| Ok(filtered_packets())).ok()?
+    }
+
+    /// Returns the number of connections that a full accept queue has dropped.
+    #[doc(hidden)]
+    pub fn accept_overflows(&self) -> Option<u64> {
+        self.visit(|| Ok(tcp_counter("ListenOverflows"))).ok()?
+    }
+
+    /// Returns the MTU of an interface; `None` if it does not exist.
+    #[doc(hidden)]
+    pub async fn mtu(&self, interface: &str) -> Option<u32> {
+        Some(link::find(&self.netlink, interface).await.ok()??.mtu)
     }
 
     /// Returns whether the table `main` has a route for an address.

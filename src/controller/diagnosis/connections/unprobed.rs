@@ -1,0 +1,85 @@
+//! Lists what gets no probes, so that a status without a fault does not seem to cover it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_core::{
+    diagnosis::{Check, Diagnosis, list},
+    model::{Name, Port, PortProtocol},
+};
+
+use crate::{
+    Service,
+    diagnosis::sandboxes::{APPLICATION_PORTS, OwnSandbox, ProbeTarget},
+};
+
+/// The subjects of one network without probes, by the reason.
+#[derive(Default)]
+pub(super) struct Unprobed(BTreeMap<(Check, String), BTreeSet<String>>);
+
+const UNSUPPORTED_PORT: &str = "probes use only TCP ports below 32768, except 53";
+
+impl Unprobed {
+    pub(super) fn add_endpoint(&mut self, name: &Name, reason: String) {
+        self.add(Check::Dataplane, reason, name.to_string());
+    }
+
+    pub(super) fn add_host_ports(&mut self, allowed: &BTreeSet<Port>) {
+        for port in allowed {
+            let reason = "a host answers no probes".to_owned();
+            self.add(Check::Services, reason, format!("port {port} of the host"));
+        }
+    }
+
+    /// Adds the ports on which a container listens. Higher ones are mostly those of resolvers and clients.
+    pub(super) async fn add_ports_of(&mut self, container: &OwnSandbox) {
+        let name = &container.expected.endpoint;
+        for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
+            let sockets = match container.inspector.listening(protocol).await {
+                Ok(sockets) => sockets,
+                Err(error) => {
+                    return self.add_endpoint(name, format!("cannot list the sockets: {error}"));
+                }
+            };
+            let reachable = sockets
+                .iter()
+                .filter(|socket| !socket.ip().to_canonical().is_loopback());
+            for number in reachable.map(|socket| socket.port()) {
+                let port = Port { protocol, number };
+                if APPLICATION_PORTS.contains(&number) && !can_probe(port) {
+                    let subject = format!("port {port} of {name}");
+                    self.add(Check::Dataplane, UNSUPPORTED_PORT.to_owned(), subject);
+                }
+            }
+        }
+    }
+
+    pub(super) fn add_service(&mut self, service: &Service) {
+        for mapping in &service.spec.ports {
+            let target = Port {
+                number: mapping.target,
+                ..mapping.port
+            };
+            if !can_probe(mapping.port) || !can_probe(target) {
+                let subject = format!("port {} of service {}", mapping.port, service.name);
+                self.add(Check::Services, UNSUPPORTED_PORT.to_owned(), subject);
+            }
+        }
+    }
+
+    pub(super) fn report(self, network: &Name, diagnosis: &mut Diagnosis) {
+        for ((check, reason), subjects) in self.0 {
+            diagnosis.skip(
+                check,
+                format!("{} in network {network}: {reason}", list(subjects)),
+            );
+        }
+    }
+
+    fn add(&mut self, check: Check, reason: String, subject: String) {
+        self.0.entry((check, reason)).or_default().insert(subject);
+    }
+}
+
+fn can_probe(port: Port) -> bool {
+    port.protocol == PortProtocol::Tcp && ProbeTarget::can_probe(port.number)
+}
