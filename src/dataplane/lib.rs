@@ -248,6 +248,12 @@ pub trait Dataplane: Send + Sync {
         Box::pin(future::ready(None))
     }
 
+    /// Returns the WireGuard process if it runs another program file than this process.
+    #[doc(hidden)]
+    fn former_wireguard(&self) -> BoxFuture<'_, Option<i32>> {
+        Box::pin(future::ready(None))
+    }
+
     /// Waits until the underlay may have changed.
     fn underlay_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(future::pending())

@@ -93,6 +93,8 @@ async fn interface_of_the_host_is_compared_and_restored() -> anyhow::Result<()> 
         "ip -4 route flush dev weft-app",
         "ip -6 route flush dev weft-app",
         "ip link set weft-app down",
+        "ip link set weft-app mtu 1300",
+        "ip link set weft-app mtu 1000",
         "ip link del weft-app",
     ] {
         until_as_desired(&cluster).await?;
@@ -105,6 +107,10 @@ async fn interface_of_the_host_is_compared_and_restored() -> anyhow::Result<()> 
         .await?;
         until_as_desired(&cluster).await?;
 
+        ensure!(
+            host.ip(&["link", "show", "weft-app"])?.contains("mtu 1450"),
+            "{change}"
+        );
         for address in &backend.addresses {
             let route = host.ip(&["route", "get", &address.to_string()]);
             ensure!(route.context(change)?.contains("weft-app"), "{change}");
@@ -134,7 +140,11 @@ async fn rules_that_divert_the_replies_of_a_backend_are_reported() -> anyhow::Re
         run(&format!("ip {family} route add default dev out table 52"))?;
         run(&format!("ip {family} rule add priority 5270 table 52"))?;
         let compared = node.run_line("debug dataplane").await?;
-        ensure!(compared.done().is_err(), "{compared:?}");
+        let difference = format!("backend {address} divert its replies");
+        ensure!(
+            compared.done().is_err() && compared.stdout.contains(&difference),
+            "{compared:?}"
+        );
         let warning =
             format!("backend cannot answer the clients of published ports from {address}");
         until_reported(node, &warning).await?;

@@ -72,6 +72,9 @@ impl DataplaneFaults {
             return Ok(Vec::new());
         };
         let mut faults = self.networks.route_overlaps();
+        if let Some(dataplane) = self.context.dataplane() {
+            faults.extend(dataplane.former_wireguard().await.map(former_wireguard));
+        }
         if warnings.is_empty() {
             return Ok(faults);
         }
@@ -90,6 +93,15 @@ impl FaultSource for DataplaneFaults {
     fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
         self.find().boxed()
     }
+}
+
+fn former_wireguard(pid: i32) -> NodeFault {
+    let message = format!("the process weft-wireguard ({pid}) still runs the former program");
+    let remedy = format!(
+        "`ip link del {WIREGUARD_INTERFACE}` replaces it, and briefly pauses encrypted traffic"
+    );
+    let fault = FaultCode::Wireguard.warning(FaultSubject::ThisNode, message);
+    fault.with_remedy("; ", remedy)
 }
 
 struct WarningNames {

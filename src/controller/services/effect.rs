@@ -8,11 +8,12 @@ use weft_core::{
     model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord},
     services::{hosts::HOSTS_OPTION, reservations::is_reservation},
 };
+use weft_raft::ProposeError;
 use weft_transport::MemberView;
 
 use super::{Services, hosts::HostReport, published::guard::PortAnswer};
 use crate::{
-    ControllerError, OutdatedNode, ServiceError,
+    ControllerError, ServiceError,
     cluster::{
         AskError, RequestLoad,
         requests::{EffectQuery, MemberRequest, PortQuery},
@@ -50,7 +51,7 @@ impl Services {
         let answers = self.cluster.ask_members(RequestLoad::Change, ask).await?;
         match of_live_nodes(answers) {
             Ok(_applied) => Ok(()),
-            Err(failed) => Err(not_in_effect(outcome(), failed.name, failed.reason)),
+            Err((node, error)) => Err(failure_of(outcome(), node, &error)),
         }
     }
 
@@ -67,7 +68,7 @@ impl Services {
         let answers = self.cluster.ask_members(RequestLoad::Change, ask).await?;
         let allowed: BTreeSet<Port> = match of_live_nodes(answers) {
             Ok(ports) => ports.into_iter().flatten().collect(),
-            Err(failed) => return Err(not_in_effect(outcome(), failed.name, failed.reason)),
+            Err((node, error)) => return Err(failure_of(outcome(), node, &error)),
         };
         let Some(port) = query.ports.difference(&allowed).next() else {
             return Ok(());
@@ -220,23 +221,32 @@ impl Services {
 }
 
 /// Returns the answers of the live nodes, or the first that has failed. A node that is down applies the change when it returns.
-fn of_live_nodes<T>(answers: Vec<(Name, Result<T, AskError>)>) -> Result<Vec<T>, OutdatedNode> {
+fn of_live_nodes<T>(answers: Vec<(Name, Result<T, AskError>)>) -> Result<Vec<T>, (Name, AskError)> {
     let mut answered = Vec::new();
     for (name, answer) in answers {
-        let reason = match answer {
-            Ok(answer) => {
-                answered.push(answer);
-                continue;
-            }
-            Err(AskError::Down) => continue,
-            Err(error @ (AskError::Failed(_) | AskError::Invalid(_))) => error.to_string(),
-            Err(error @ (AskError::TooOld(_) | AskError::TimedOut(_) | AskError::Call(_))) => {
-                format!("the request has failed: {error}")
-            }
-        };
-        return Err(OutdatedNode { name, reason });
+        match answer {
+            Ok(answer) => answered.push(answer),
+            Err(AskError::Down) => {}
+            Err(error) => return Err((name, error)),
+        }
     }
     Ok(answered)
+}
+
+/// A node that does not answer has refused nothing, so that failure is temporary.
+fn failure_of(outcome: String, node: Name, error: &AskError) -> ControllerError {
+    match error {
+        _ if error.is_of_network() => ControllerError::Named {
+            text: format!("{outcome}: on node {node}, the request has failed: {error}"),
+            error: Box::new(ControllerError::Timeout(ProposeError::Timeout)),
+        },
+        AskError::Failed(_) | AskError::Invalid(_) => {
+            not_in_effect(outcome, node, error.to_string())
+        }
+        AskError::Down | AskError::TooOld(_) | AskError::TimedOut(_) | AskError::Call(_) => {
+            not_in_effect(outcome, node, format!("the request has failed: {error}"))
+        }
+    }
 }
 
 fn not_in_effect(outcome: String, node: Name, reason: String) -> ControllerError {

@@ -325,6 +325,7 @@ impl RefusedLabels {
                 if matches!(
                     error,
                     ControllerError::Service(ServiceError::NotInEffect { .. })
+                        | ControllerError::Named { .. }
                 ) =>
             {
                 REFUSED_RETRY_MAX.min(last.delay * 2)

@@ -117,6 +117,7 @@ pub struct Kernel {
     guard: TunnelGuard,
     _watcher: JoinSet<()>,
     names: LinkNames,
+    former_wireguard: wireguard::FormerProcess,
     spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
     changed_networks: Arc<ChangedNetworks>,
     namespace_features: NamespaceFeatures,
@@ -134,6 +135,8 @@ struct NetworkNamespace {
     netlink: Netlink,
     expected: Arc<ExpectedObjects>,
     unusual_macs: Mutex<UnusualMacs>,
+    /// Held while the two ends of a veth pair may have different MTUs on purpose.
+    changing_links: AsyncMutex<()>,
     _listener: JoinSet<()>,
 }
 
@@ -177,6 +180,7 @@ impl Kernel {
         let (probes, received_probes) = mpsc::channel(tunnel_probes::RECEIVED_MAX);
         let (changed_bridges, received_bridges) = mpsc::channel(CHANGED_BRIDGES_MAX);
         Ok(Self {
+            former_wireguard: wireguard::FormerProcess::default(),
             probes,
             received_probes: AsyncMutex::new(received_probes),
             remembered: SandboxRecords::next_to(&directory),
@@ -332,11 +336,14 @@ impl Kernel {
             None if steps.iter().any(adds) => Some(self.create_namespace(network).await?),
             None => None,
         };
+        let mut changing = None;
         if let Some(space) = &space {
+            changing = Some(space.changing_links.lock().await);
             space.expected.forget_listed_difference();
             self.set_outer_mtus(network, space, &mut steps).await?;
         }
         let outcome = self.execute(network, space.as_deref(), &steps).await;
+        drop(changing);
         let adds_bridge = |step: &Step| matches!(step, Step::AddLink(LinkId::Bridge(_), _));
         if steps.iter().any(adds_bridge) {
             // The bridge has no carrier until its first port is up, and the kernel may have deleted entries meanwhile.
@@ -472,6 +479,11 @@ impl Kernel {
         path: &Path,
         placement: &Placement,
     ) -> Result<String, DataplaneError> {
+        if let Some(name) = &placement.name
+            && OpenSandbox::at(path).is_ok_and(|open| open.is_some_and(|open| open.is_host()))
+        {
+            self.restore_host_mtu(link, name).await?;
+        }
         let placed = placement::place(&self.host, link, path, placement).await;
         if !matches!(placed, Err(DataplaneError::Refused { .. })) {
             return placed;
@@ -485,6 +497,24 @@ impl Kernel {
             }
         }
         placed
+    }
+
+    /// Gives an interface of the host the MTU of its other end. A container may choose its own.
+    async fn restore_host_mtu(&self, link: &str, name: &str) -> Result<(), DataplaneError> {
+        let Some(outer) = link::find(&self.host, name).await? else {
+            return Ok(());
+        };
+        let spaces: Vec<_> = self.namespaces().values().cloned().collect();
+        for space in spaces {
+            let _changing = space.changing_links.lock().await;
+            if let Some(inner) = link::find(&space.netlink, link).await?
+                && inner.pair == Some(outer.index)
+                && inner.mtu != outer.mtu
+            {
+                unmanaged::set_mtu(&self.host, &outer, inner.mtu).await;
+            }
+        }
+        Ok(())
     }
 
     fn link_factory<'a>(
@@ -568,6 +598,7 @@ impl Kernel {
             netlink,
             expected,
             unusual_macs: Mutex::default(),
+            changing_links: AsyncMutex::default(),
             _listener: listener,
         });
         self.namespace_features
@@ -704,6 +735,10 @@ impl Dataplane for Kernel {
 
     fn route_mtu(&self, from: Vtep, to: Vtep) -> BoxFuture<'_, Option<u32>> {
         Box::pin(path_facts::route_mtu(&self.host, to.0, from.0))
+    }
+
+    fn former_wireguard(&self) -> BoxFuture<'_, Option<i32>> {
+        Box::pin(self.former_wireguard.find(&self.directory))
     }
 
     fn underlay_changed(&self) -> BoxFuture<'_, ()> {

@@ -121,29 +121,33 @@ impl RoutedSandboxes {
         outcome
     }
 
-    /// Returns the number of routes and rules that differ from the applied ones.
-    pub(in crate::services) async fn count_differences(
+    /// Returns the number of routes and rules that differ from the applied ones, and the backends with rules that divert their replies.
+    pub(in crate::services) async fn compare(
         &self,
         network: &NetworkRecord,
-    ) -> io::Result<usize> {
-        let mut count = 0;
+    ) -> io::Result<(usize, Vec<IpAddr>)> {
+        let (mut count, mut diverted) = (0, Vec::new());
         for ((_, address), routed) in &self.sandboxes {
             let Some(ports) = &routed.applied else {
                 continue;
             };
             let counted = async {
                 match routed.open(*address, Some(ports), network)? {
-                    Some((sandbox, routes)) => routes.count_differences(sandbox).await,
-                    None => Ok(0),
+                    Some((sandbox, routes)) => routes.compare(sandbox).await,
+                    None => Ok((0, false)),
                 }
             };
             match counted.await {
                 // The container is ending.
                 Err(error) if is_starting(&error) => {}
-                counted => count += counted?,
+                counted => {
+                    let (differing, is_diverted) = counted?;
+                    count += differing;
+                    diverted.extend(is_diverted.then_some(*address));
+                }
             }
         }
-        Ok(count)
+        Ok((count, diverted))
     }
 
     async fn add_routes(

@@ -175,9 +175,16 @@ impl FeatureRules for BalancerRules {
         let Some((kernel, record)) = &self.kernel else {
             return Ok(None);
         };
-        let count = self.routed.count_differences(record).await?
-            + kernel.count_differences(&self.balancer.entries()).await?;
-        Ok((count > 0).then(|| format!("{count} rules, entries or addresses differ")))
+        let (in_sandboxes, diverted) = self.routed.compare(record).await?;
+        let count = in_sandboxes + kernel.count_differences(&self.balancer.entries()).await?;
+        Ok(if count > 0 {
+            Some(format!("{count} rules, entries or addresses differ"))
+        } else {
+            (!diverted.is_empty()).then(|| {
+                let backends = weft_core::diagnosis::list(diverted);
+                format!("the routing rules of the backend {backends} divert its replies")
+            })
+        })
     }
 
     fn begin_comparison(&mut self) -> Duration {

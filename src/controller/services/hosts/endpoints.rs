@@ -7,7 +7,7 @@ use weft_core::{
     services::hosts,
     tables::HOSTS,
 };
-use weft_dataplane::{HostRoute, OpenSandbox};
+use weft_dataplane::{HostRoute, Inspector, OpenSandbox};
 use weft_driver::SandboxPlace;
 use weft_store::StoredEndpoint;
 
@@ -100,7 +100,7 @@ impl HostEndpoints {
                 );
                 return Err(ServiceError::Membership(text).into());
             }
-            if is_connected(network, &member, routes) {
+            if is_connected(network, &member, routes) && self.changed_mtu(network).await.is_none() {
                 self.note_membership(network.id, true).await?;
                 return Ok(member);
             }
@@ -136,6 +136,17 @@ impl HostEndpoints {
         }
         let entered = self.stored(network.id).await?;
         entered.ok_or_else(|| ControllerError::NoSuchNetwork(name.to_owned()))
+    }
+
+    /// Returns the MTU of the host's interface if it is not that of the network.
+    pub(super) async fn changed_mtu(&self, network: &NetworkRecord) -> Option<u32> {
+        let dataplane = self.context.dataplane()?;
+        let inside = Inspector::open(Some(dataplane.namespace(network.id).ok()??));
+        let link = dataplane.link_name(network.id, self.id(network.id));
+        let desired = inside.await.ok()?.mtu(&link).await?;
+        let host = Inspector::open(None).await.ok()?;
+        let actual = host.mtu(&hosts::interface(network)).await;
+        actual.filter(|actual| *actual != desired)
     }
 
     /// Gives the host an endpoint without an interface. A member keeps its addresses.

@@ -356,6 +356,9 @@ impl Hosts {
             Ok(_) => actual = format!("no route through {}", hosts::interface(&network)),
             Err(error) => actual = error.to_string(),
         }
+        if let Some(mtu) = self.endpoints.changed_mtu(&network).await {
+            actual = format!("{} has MTU {mtu}", hosts::interface(&network));
+        }
         if desired != actual {
             self.guard.outdated.notify_one();
         }

@@ -89,7 +89,7 @@ async fn set_mtus_in(
 }
 
 /// Returns whether the link has the MTU now.
-async fn set_mtu(netlink: &Netlink, found: &link::KernelLink, mtu: u32) -> bool {
+pub(crate) async fn set_mtu(netlink: &Netlink, found: &link::KernelLink, mtu: u32) -> bool {
     let message = LinkUnspec::new_with_index(found.index).mtu(mtu).build();
     let changed = link::set(netlink, message).await;
     if let Err(error) = &changed {

@@ -135,8 +135,8 @@ impl ReplyRoutes<'_> {
         self.find_diverted(&inspector, &addresses).await
     }
 
-    /// Returns the number of routes and rules that differ, or 1 if they have no effect.
-    pub async fn count_differences(self, sandbox: OpenSandbox) -> io::Result<usize> {
+    /// Returns the number of routes and rules that differ, and whether others divert the replies.
+    pub async fn compare(self, sandbox: OpenSandbox) -> io::Result<(usize, bool)> {
         let namespace = sandbox.file.try_clone()?;
         let inspector = Inspector::open(Some(sandbox)).await?;
         let inside = &inspector.netlink;
@@ -147,7 +147,7 @@ impl ReplyRoutes<'_> {
             count += usize::from(calls.compare(false).await?);
         }
         let diverted = self.find_diverted(&inspector, &addresses).await?;
-        Ok(count.max(diverted.is_some().into()))
+        Ok((count, diverted.is_some()))
     }
 
     async fn find_diverted(

@@ -22,6 +22,7 @@ use rtnetlink::{LinkUnspec, LinkWireguard, MulticastGroup};
 use tokio::{sync::Notify, task::JoinSet};
 use weft_wireguard::control::{ControlRequest, DeviceStatus, StartConfig};
 
+pub(super) use self::userspace::FormerProcess;
 use super::{
     kernel::{address, link, namespace, netlink::Netlink, notifications},
     nft::vtep_allowlist::VtepAllowlists,

@@ -1,6 +1,6 @@
 //! Starts and configures the WireGuard process.
 
-use std::{io, path::Path, process::Stdio};
+use std::{fs, io, os::unix::fs::MetadataExt, path::Path, process::Stdio};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -10,9 +10,37 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::UnixStream,
     process::Command,
+    sync::OnceCell,
     time::timeout,
 };
 use weft_wireguard::control::{ControlRequest, DeviceStatus, MESSAGE_MAX, StartConfig, TIMEOUT};
+
+/// The device and the inode of a program's file.
+type ProgramFile = (u64, u64);
+
+/// A process that an earlier program has left. It is looked for once, because this program starts all later ones.
+#[derive(Default)]
+pub(in crate::linux) struct FormerProcess(OnceCell<Option<(i32, ProgramFile)>>);
+
+impl FormerProcess {
+    /// Returns its id while it runs. Its socket is beside the directory `namespaces`.
+    pub(in crate::linux) async fn find(&self, namespaces: &Path) -> Option<i32> {
+        let found = self.0.get_or_init(async || {
+            let socket = namespaces.with_file_name(super::SOCKET_FILE);
+            let stream = UnixStream::connect(socket).await.ok()?;
+            let pid = stream.peer_cred().ok()?.pid()?;
+            let program = program_of(pid)?;
+            (program != program_of("self")?).then_some((pid, program))
+        });
+        let (pid, program) = (*found.await)?;
+        (program_of(pid)? == program).then_some(pid)
+    }
+}
+
+fn program_of(process: impl std::fmt::Display) -> Option<ProgramFile> {
+    let file = fs::metadata(format!("/proc/{process}/exe")).ok()?;
+    Some((file.dev(), file.ino()))
+}
 
 /// Starts the process, and waits until it has created its interface.
 pub(super) async fn start(start: &StartConfig) -> io::Result<()> {
