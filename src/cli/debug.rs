@@ -13,7 +13,10 @@ use weft_api::{
     },
 };
 use weft_core::model::Name;
-use weft_daemon::{namespaces, remove_stale_names};
+use weft_daemon::{
+    config::{Config, HostDefaults, Layer},
+    namespaces, remove_engine_networks, remove_stale_names,
+};
 use weft_dataplane::{Dataplane as _, Kernel, Missing};
 
 use super::{
@@ -38,7 +41,19 @@ pub(super) async fn run(
             let membership = client.membership().await?;
             Ok(output.answer(&membership, show_membership)?)
         }
-        DebugCommand::Dataplane { clean: true, .. } => clean(client, output).await,
+        DebugCommand::Dataplane {
+            clean: true,
+            docker_networks,
+            ..
+        } => {
+            clean(client, output).await?;
+            if docker_networks {
+                let host = HostDefaults::here();
+                let config = Config::resolve(Layer::default().with_file(None, &host)?, &host)?;
+                remove_engine_networks(&config).await?;
+            }
+            Ok(())
+        }
         DebugCommand::Dataplane { network, .. } => {
             let all = client.dataplane(network.as_deref()).await?;
             output.answer(&all, |all| show(all))?;

@@ -30,6 +30,7 @@ use super::{
     daemon_process::DaemonProcess,
     error::CliError,
     output::{Output, Tone},
+    service_unit,
 };
 
 /// Time after which a daemon that has not sent its status counts as frozen. It may wait 5 s for a helper process.
@@ -60,7 +61,7 @@ pub(super) async fn run(
         diagnosis: &diagnosis,
         nat: nat.ok().flatten(),
     };
-    output.answer(&report, show)?;
+    output.answer(&report, |report| service_unit::with_hint(show(report)))?;
     match diagnosis
         .findings
         .iter()
@@ -130,12 +131,8 @@ fn missing_daemon(data: &Path, socket: &Path) -> Option<Finding> {
 
 /// Adds the command if systemd runs, and has the unit.
 fn with_systemctl(finding: Finding, verb: &str) -> Finding {
-    let has_unit = ["/etc", "/lib", "/usr/lib"]
-        .iter()
-        .any(|base| Path::new(base).join("systemd/system/weft.service").exists());
     Finding {
-        command: (has_unit && Path::new("/run/systemd/system").exists())
-            .then(|| format!("systemctl {verb} weft")),
+        command: service_unit::is_installed().then(|| format!("systemctl {verb} weft")),
         ..finding
     }
 }
@@ -211,15 +208,15 @@ fn used_ports(own: u16) -> impl Iterator<Item = Finding> {
 fn show(DoctorReport { diagnosis, nat }: &DoctorReport<'_>) -> String {
     let mut lines = String::new();
     for check in Check::ALL {
-        let mut findings = diagnosis.findings.iter();
-        let state = match diagnosis.skipped.iter().find(|it| it.check == check) {
-            _ if findings.any(|it| it.check == check) => continue,
-            Some(skipped) => {
-                Tone::Faint.paint(&format!("not checked: {}", printable(&skipped.reason)))
-            }
-            None => Tone::Good.paint("ok"),
-        };
-        lines += &format!("{:<12} {state}\n", label(check));
+        let skipped = diagnosis.skipped.iter().filter(|it| it.check == check);
+        let reasons = skipped.map(|skipped| format!("not checked: {}", printable(&skipped.reason)));
+        let mut states = Vec::from_iter(reasons.map(|reason| Tone::Faint.paint(&reason)));
+        if states.is_empty() && diagnosis.findings.iter().all(|it| it.check != check) {
+            states.push(Tone::Good.paint("ok"));
+        }
+        for state in states {
+            lines += &format!("{:<12} {state}\n", label(check));
+        }
     }
     if let Some(nat) = nat {
         lines += &format!("{:<12} {}\n", "nat", show_nat(nat));

@@ -82,6 +82,14 @@ pub(super) async fn run(
 }
 
 fn show(founded: &InitReport<'_>, file: Option<&Path>) -> String {
+    let is_of_service = file.is_none_or(|file| file == Path::new("/etc/weft.toml"))
+        && founded.data_dir == Path::new("/var/lib/weft");
+    if is_of_service && super::service_unit::is_installed() {
+        return format!(
+            "cluster {} is initialised; {} is its first node\n\nstart it:\n  systemctl enable --now weft\n\nthen add these lines to /etc/weft.toml on other hosts, and start them in the same way:\n  join = [\"HOST\"]\n  token = \"{}\"\n\nwhere HOST is this host",
+            founded.cluster, founded.name, founded.token
+        );
+    }
     let file = file.map(|file| format!(" --config {}", file.display()));
     format!(
         "cluster {} is initialised; {} is its first node\n\nstart it:\n  weft up --data-dir {}{}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",

@@ -24,6 +24,7 @@ mod policy;
 mod prune;
 mod secret_file;
 mod service;
+mod service_unit;
 mod several;
 mod status;
 mod status_all;
@@ -117,13 +118,26 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if let Some(report) = error.report(json) {
-                output::print_error(&report);
+                print_report(report, json);
             }
             ExitCode::from(match is_service {
                 true => error.service_exit(),
                 false => error.exit_code(),
             })
         }
+    }
+}
+
+fn print_report(report: String, json: bool) {
+    let report = if json {
+        report
+    } else {
+        service_unit::with_hint(report)
+    };
+    let prefix =
+        up::journal::is_standard_error().then(|| up::journal::prefix(tracing::Level::ERROR));
+    for line in report.lines() {
+        output::print_error(&format!("{}{line}", prefix.unwrap_or_default()));
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn status(client: &Client, output: Output, check: bool) -> Resu
         (NodeNames::of(&client.members().await?), voters.ok())
     };
     output.answer(&status, |status| {
-        show_status(status, &names, voters.as_ref())
+        super::service_unit::with_hint(show_status(status, &names, voters.as_ref()))
     })?;
     if !check {
         return Ok(());

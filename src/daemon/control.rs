@@ -29,20 +29,60 @@ const STATUS_ROUTES: [&str; 2] = ["/v1/status", "/v1/healthz"];
 
 /// The current step of the start, with its failed attempts. All clones share it.
 #[derive(Clone, Default)]
-pub(super) struct StartProgress(watch::Sender<(String, Arc<RetryLog>)>);
+#[doc(hidden)]
+pub struct StartProgress(watch::Sender<StartStep>);
+
+#[derive(Clone, Default)]
+struct StartStep {
+    name: String,
+    failures: Arc<RetryLog>,
+    depends_on_others: bool,
+    has_left: bool,
+}
 
 impl StartProgress {
     /// Begins a step, and returns the log for its failures.
     pub(super) fn begin(&self, step: impl Into<String>) -> Arc<RetryLog> {
-        let log = Arc::<RetryLog>::default();
-        self.0.send_replace((step.into(), log.clone()));
-        log
+        self.replace(step.into(), false)
     }
 
-    pub(super) fn step(&self) -> String {
-        let (step, log) = self.0.borrow().clone();
-        let failure = log.last().map(|failure| format!(": {failure}"));
-        format!("{step}{}", failure.unwrap_or_default())
+    /// The same for a step that only another host or an operator can end.
+    pub(super) fn begin_wait(&self, step: impl Into<String>) -> Arc<RetryLog> {
+        self.replace(step.into(), true)
+    }
+
+    /// Records that the start ends, because the node has left its cluster.
+    pub(super) fn set_left(&self) {
+        self.0.send_modify(|step| step.has_left = true);
+    }
+
+    /// Returns the step, with its last failure.
+    pub fn step(&self) -> String {
+        let step = self.0.borrow();
+        let failure = step.failures.last().map(|failure| format!(": {failure}"));
+        format!("{}{}", step.name, failure.unwrap_or_default())
+    }
+
+    /// Returns whether the step may last without a limit.
+    pub fn is_waiting(&self) -> bool {
+        let step = self.0.borrow();
+        step.depends_on_others || step.failures.last().is_some()
+    }
+
+    /// Returns whether the start has failed because the node has left its cluster.
+    pub fn has_left(&self) -> bool {
+        self.0.borrow().has_left
+    }
+
+    fn replace(&self, name: String, depends_on_others: bool) -> Arc<RetryLog> {
+        let failures = Arc::<RetryLog>::default();
+        self.0.send_replace(StartStep {
+            name,
+            failures: failures.clone(),
+            depends_on_others,
+            has_left: false,
+        });
+        failures
     }
 }
 

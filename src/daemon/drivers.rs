@@ -12,7 +12,7 @@ use nix::{
     unistd::{AccessFlags, access},
 };
 use tokio_util::sync::CancellationToken;
-use weft_api::http::types::Code;
+use weft_api::http::{UnixServer, types::Code};
 use weft_containers::docker::{engine, plugin as docker};
 use weft_controller::{
     BENCH_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY,
@@ -35,7 +35,7 @@ use super::address::Advertised;
 use super::{entry_journal::EntryJournal, listeners::PluginListener};
 use crate::{
     DaemonError,
-    config::{Config, DataplaneMode, DockerSockets, HostDefaults},
+    config::{Config, DataplaneMode, DockerSockets, HostDefaults, is_docker_expected},
 };
 
 /// Socket of the Docker engine, unless it is rootless.
@@ -130,12 +130,7 @@ pub(super) async fn clear_if_removed(
         engine,
     }) = docker
     {
-        let stop = CancellationToken::new();
-        let withdrawn = async {
-            engine::withdraw(&engine).await;
-            stop.cancel();
-        };
-        tokio::join!(docker::serve_releases(unix_server, stop.clone()), withdrawn);
+        while_serving_releases(unix_server, engine::withdraw(&engine)).await;
     }
     if config.dataplane == Some(DataplaneMode::None) {
         return;
@@ -148,6 +143,29 @@ pub(super) async fn clear_if_removed(
         tracing::warn!(%error, "cannot remove kernel state of earlier runs");
     }
     Kernel::disconnect_stale_taps().await;
+}
+
+/// Removes the networks of a stopped daemon from the Docker engine, if it has served one.
+pub async fn remove_engine_networks(config: &Config) -> Result<(), DaemonError> {
+    let Some(sockets) = (config.docker.as_ref()).filter(|it| is_docker_expected(&it.engine)) else {
+        return Ok(());
+    };
+    let PluginListener {
+        unix_server,
+        engine,
+    } = PluginListener::open(sockets).await?;
+    let removed = while_serving_releases(unix_server, engine::try_withdraw(&engine)).await;
+    Ok(removed.map_err(anyhow::Error::from)?)
+}
+
+/// The engine calls the plugin for each network and endpoint that it removes.
+async fn while_serving_releases<T>(plugin: UnixServer, work: impl Future<Output = T>) -> T {
+    let stop = CancellationToken::new();
+    let work = async {
+        let _stop = stop.drop_guard_ref();
+        work.await
+    };
+    tokio::join!(docker::serve_releases(plugin, stop.clone()), work).1
 }
 
 /// Ends the processes for DNS and for published ports, and removes the journal of entries, which the daemon with this control socket has left.

@@ -49,6 +49,9 @@ pub async fn init_cluster(
     (life, settings): (Duration, Vec<Action>),
 ) -> Result<(NodeIdentity, JoinToken), DaemonError> {
     store.clear()?;
+    if let Some(data) = store.directory() {
+        crate::last_error::clear(data);
+    }
     let mut rng = clock::entropy();
     let node = NodeId::generate(&mut rng, store.directory().is_none());
     let cluster = ClusterId::random(&mut rng);

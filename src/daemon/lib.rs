@@ -46,8 +46,9 @@ pub use self::error::DaemonError;
 #[doc(hidden)]
 pub use self::{
     address::default_source,
+    control::StartProgress,
     daemon::{Daemon, ExitReason},
-    drivers::{namespaces, remove_stale_names},
+    drivers::{namespaces, remove_engine_networks, remove_stale_names},
     member::lookup_seed,
     panics::record_panics,
     threads::may_block,
@@ -61,10 +62,7 @@ use weft_store::Store;
 use weft_transport::Sockets;
 
 use self::{
-    control::{ControlServer, StartProgress},
-    embedded::Embedding,
-    listeners::Listeners,
-    member::LocalMember,
+    control::ControlServer, embedded::Embedding, listeners::Listeners, member::LocalMember,
     threads::ProtocolThreads,
 };
 use crate::config::{Config, RelayMode};
@@ -116,6 +114,7 @@ pub async fn start(
     relay: RelayMode,
     may_found: bool,
     is_requested: bool,
+    progress: StartProgress,
 ) -> Result<(Daemon, bool), DaemonError> {
     let options = StartOptions {
         publish_ports,
@@ -123,7 +122,7 @@ pub async fn start(
         relay,
         ..StartOptions::new(ProtocolThreads::start()?)
     };
-    let started = start_parts(config, options, may_found, is_requested).await;
+    let started = start_parts(config, options, may_found, is_requested, progress).await;
     match &started {
         Ok(_) => last_error::clear(&config.data_dir),
         Err(error) => last_error::record(Some(&config.data_dir), error),
@@ -136,10 +135,10 @@ async fn start_parts(
     options: StartOptions<'_>,
     may_found: bool,
     is_requested: bool,
+    progress: StartProgress,
 ) -> Result<(Daemon, bool), DaemonError> {
     raise_open_files_limit();
     let directory = config.data_dir.clone();
-    let progress = StartProgress::default();
     // The error of a data directory that is in use has priority.
     let control = ControlServer::open(&config.socket, &progress).await;
     let store = disk_space::wait_for(&progress, move || Store::open(&directory)).await?;
@@ -147,10 +146,13 @@ async fn start_parts(
     set_test_fault_point(&store);
     #[cfg(any(debug_assertions, feature = "mutations"))]
     defects::damage(&store)?;
+    let is_new = store.identity()?.is_none();
+    if !is_requested && is_new && store.left()?.is_some() {
+        progress.set_left();
+    }
     if !is_requested && (may_found || member::may_join(config)) {
         member::refuse_return(config, &store)?;
     }
-    let is_new = store.identity()?.is_none();
     // An occupied port or socket must be detected before any data is written.
     let listeners = Listeners::open(config, Some(control?)).await?;
     let sockets = Sockets::bind(config.listen)?;
@@ -159,6 +161,7 @@ async fn start_parts(
         member, is_new, store, sockets, listeners, config, options, &progress,
     ))
     .await?;
+    progress.begin("publishing its entries");
     Ok((until_up(daemon, is_new && !may_found).await?, is_new))
 }
 

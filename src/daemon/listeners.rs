@@ -25,6 +25,20 @@ pub(super) struct PluginListener {
     pub(super) engine: engine::EngineConfig,
 }
 
+impl PluginListener {
+    pub(super) async fn open(
+        docker: &DockerSockets,
+    ) -> Result<Self, weft_api::http::UnixServerError> {
+        Ok(Self {
+            unix_server: UnixServer::open_for(SocketPolicy::DOCKER, &docker.plugin).await?,
+            engine: engine::EngineConfig {
+                socket: docker.engine.clone(),
+                driver: docker.driver(),
+            },
+        })
+    }
+}
+
 /// Listening sockets that are not served yet.
 pub(super) struct Listeners {
     /// The control API. An embedded node needs none.
@@ -96,15 +110,8 @@ impl Listeners {
 
 /// Opens the plugin socket. If it is in use and the integration was not requested explicitly, the integration is disabled.
 async fn plugin(docker: &DockerSockets) -> Result<Option<PluginListener>, DaemonError> {
-    let engine = engine::EngineConfig {
-        socket: docker.engine.clone(),
-        driver: docker.driver(),
-    };
-    match UnixServer::open_for(SocketPolicy::DOCKER, &docker.plugin).await {
-        Ok(unix_server) => Ok(Some(PluginListener {
-            unix_server,
-            engine,
-        })),
+    match PluginListener::open(docker).await {
+        Ok(listener) => Ok(Some(listener)),
         Err(error) if !docker.is_chosen => {
             tracing::warn!(%error, "Docker integration disabled; --docker off suppresses this warning");
             Ok(None)

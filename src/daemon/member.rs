@@ -36,7 +36,7 @@ use crate::{
     DaemonError,
     config::{Config, Seed, read_text},
     control::StartProgress,
-    founding,
+    founding, last_error,
     paths::addresses,
 };
 
@@ -76,7 +76,7 @@ impl LocalMember {
                 };
                 match token_to_join_again(config, &node)? {
                     Some(token) => {
-                        progress.begin(joining(config));
+                        progress.begin_wait(joining(config));
                         node.join_again(config, store, (sockets.addr, token))
                             .await?
                     }
@@ -92,7 +92,13 @@ impl LocalMember {
                 identity
             }
             None if may_join(config) => join_through(config, store, sockets, progress).await?,
-            None => return Err(no_cluster_error(config)),
+            None => {
+                let error = no_cluster_error(config);
+                if store.left()?.is_none() {
+                    last_error::write(store.directory(), &error.to_string());
+                }
+                return Err(error);
+            }
         };
         let credentials = credentials(&identity)?;
         Ok(Self {
@@ -261,7 +267,7 @@ async fn token(config: &Config, progress: &StartProgress) -> Result<JoinToken, D
             "joining needs a token: pass the one that `weft token` shows on a member with --token or --token-file".to_owned(),
         ));
     };
-    let log = progress.begin(format!("waiting for the join token in {}", path.display()));
+    let log = progress.begin_wait(format!("waiting for the join token in {}", path.display()));
     loop {
         let state = match read_text(path) {
             Ok(text) if !text.trim().is_empty() => return parse_token(&text),
@@ -303,7 +309,7 @@ async fn join_through(
     };
     let admission = if config.join.is_empty() {
         let port = sockets.addr.port();
-        let log = progress.begin("waiting for `weft node add` on a member".to_owned());
+        let log = progress.begin_wait("waiting for `weft node add` on a member".to_owned());
         tracing::info!(
             port,
             "no --join: waiting until a member runs `weft node add` with the address of this host"
@@ -338,7 +344,7 @@ async fn join_seeds(
     token: &JoinToken,
     progress: &StartProgress,
 ) -> Result<Admission, DaemonError> {
-    let log = progress.begin(joining(config));
+    let log = progress.begin_wait(joining(config));
     let mut rng = clock::entropy();
     let started = Instant::now();
     let name_free_within = NAME_FREE_WITHIN.max(config.membership.suspect_for * 4);

@@ -8,18 +8,21 @@ use crate::WEFT;
 
 const UNIT: &str = include_str!("../../../packaging/weft.service");
 /// Settings for which systemd creates no mount namespace; see systemd.exec(5). Check that before you add one.
-const WITHOUT_MOUNT_NAMESPACE: [&str; 26] = [
+const WITHOUT_MOUNT_NAMESPACE: [&str; 29] = [
     "After",
     "Before",
     "CapabilityBoundingSet",
     "Description",
     "DeviceAllow",
     "DevicePolicy",
+    "Documentation",
     "ExecStart",
     "KillMode",
     "LockPersonality",
     "MemoryDenyWriteExecute",
     "NoNewPrivileges",
+    "OOMPolicy",
+    "OOMScoreAdjust",
     "Restart",
     "RestartPreventExitStatus",
     "RestartSec",
@@ -43,7 +46,8 @@ mount -t tmpfs tmpfs /run; mkdir -p /run/systemd/system /run/bin /run/sbin /run/
 mount -t overlay overlay -o lowerdir=/usr/sbin,upperdir=/run/sbin,workdir=/run/work /usr/sbin
 program() { rm -f "$1"; printf '#!/bin/sh\n%s\n' "$2" >"$1"; chmod +x "$1"; }
 program /run/bin/systemctl 'case "$*" in *is-enabled*) echo enabled;; *restart*|*stop*|*disable*) echo "$*" >>/run/calls; exit 1;; esac'
-program /run/bin/weft ''
+# The real program would clean this machine.
+[ ! -e /usr/bin/weft ] || mount --bind /bin/true /usr/bin/weft
 PATH=/run/bin:$PATH
 for policy in 101 0; do
     program /usr/sbin/policy-rc.d "exit $policy"

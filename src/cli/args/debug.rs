@@ -26,6 +26,9 @@ Examples:
         /// Remove all kernel state that a stopped daemon has left; no daemon with a data plane may be running
         #[arg(long, conflicts_with = "network")]
         clean: bool,
+        /// With --clean, also disconnect the containers of Docker, and remove Weft's networks from it
+        #[arg(long, requires = "clean")]
+        docker_networks: bool,
     },
     /// Compare the replicas and the kernels of all nodes; exit 1 if they differ, 6 if a member does not answer
     #[command(after_help = "\

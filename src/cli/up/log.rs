@@ -14,7 +14,10 @@ use weft_daemon::{
     node_names,
 };
 
-use super::log_writer::{LogFlush, LogWriter};
+use super::{
+    journal,
+    log_writer::{LogFlush, LogWriter},
+};
 use crate::error::CliError;
 
 /// The level of all modules that `--log` does not name, and filters for dependencies: openraft logs an error for every unreachable
@@ -32,23 +35,31 @@ pub(super) fn start(config: &Config) -> Result<LogFlush, CliError> {
             "--log {log}: {error}; expected a level ({LEVELS}) or TARGET=LEVEL"
         ))
     })?;
-    let writer = LogWriter::start()?;
+    let is_journal = journal::is_standard_error();
+    let writer = LogWriter::start(is_journal)?;
     let flush = LogFlush(writer.clone());
     let to_stderr = fmt::fmt()
         .with_env_filter(filter)
-        .with_writer(move || writer.clone())
+        .with_writer(writer)
         // Otherwise a failed write is reported on standard error, which panics if standard error cannot be written.
         .log_internal_errors(false);
     let started = match config.log_format {
         LogFormat::Json => to_stderr.json().flatten_event(true).try_init(),
-        LogFormat::Text => to_stderr
-            .with_ansi(
-                std::io::IsTerminal::is_terminal(&std::io::stderr())
-                    && std::env::var_os("NO_COLOR").is_none(),
-            )
-            .with_target(false)
-            .fmt_fields(fmt::format::debug_fn(write_field).delimited(" "))
-            .try_init(),
+        LogFormat::Text => {
+            let text = to_stderr
+                .with_ansi(
+                    std::io::IsTerminal::is_terminal(&std::io::stderr())
+                        && std::env::var_os("NO_COLOR").is_none(),
+                )
+                .with_target(false)
+                .fmt_fields(fmt::format::debug_fn(write_field).delimited(" "));
+            // The journal adds the time.
+            if is_journal {
+                text.without_time().try_init()
+            } else {
+                text.try_init()
+            }
+        }
     };
     started.map_err(|error| anyhow::anyhow!("cannot start the log: {error}"))?;
     if let Some(word) = unknown {

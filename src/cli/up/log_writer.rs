@@ -11,7 +11,11 @@ use std::{
     time::Duration,
 };
 
+use tracing::Metadata;
+use tracing_subscriber::fmt::MakeWriter;
 use weft_daemon::may_block;
+
+use super::journal;
 
 /// Limit of waiting lines. Further ones are dropped, and their number is logged.
 const LINES_MAX: usize = 1_024;
@@ -29,28 +33,47 @@ enum LogRequest {
 pub(super) struct LogWriter {
     queue: SyncSender<LogRequest>,
     dropped: Arc<AtomicU64>,
+    /// The priority for the journal; `None` if standard error is something else.
+    prefix: Option<&'static str>,
 }
 
 impl LogWriter {
-    pub(super) fn start() -> io::Result<Self> {
+    pub(super) fn start(is_journal: bool) -> io::Result<Self> {
         let (queue, requests) = sync_channel(LINES_MAX);
         let dropped = Arc::<AtomicU64>::default();
         let counted = dropped.clone();
         let thread = std::thread::Builder::new().name("weft-log".to_owned());
         thread.spawn(move || write_lines(requests, &counted))?;
-        Ok(Self { queue, dropped })
+        let prefix = is_journal.then_some("");
+        Ok(Self {
+            queue,
+            dropped,
+            prefix,
+        })
+    }
+}
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        self.clone()
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        Self {
+            prefix: self.prefix.map(|_| journal::prefix(*event.level())),
+            ..self.clone()
+        }
     }
 }
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let whole = [self.prefix.unwrap_or_default().as_bytes(), line].concat();
         if may_block() {
-            io::stderr().write_all(line)?;
-        } else if self
-            .queue
-            .try_send(LogRequest::Line(line.to_vec()))
-            .is_err()
-        {
+            io::stderr().write_all(&whole)?;
+        } else if self.queue.try_send(LogRequest::Line(whole)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())

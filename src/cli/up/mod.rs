@@ -1,6 +1,7 @@
 //! `weft up`: runs this node until it is stopped or has left its cluster.
 
 mod first_start;
+pub(super) mod journal;
 mod leave;
 mod log;
 mod log_writer;
@@ -16,7 +17,7 @@ use tokio::{
 };
 use weft_api::client::Client;
 use weft_daemon::{
-    self as daemon, ExitReason, StartedNode,
+    self as daemon, ExitReason, StartProgress, StartedNode,
     config::{Config, HostDefaults},
 };
 
@@ -31,6 +32,8 @@ use super::{
 
 /// Time in which a node that must leave can finish its start. It is a member, and reports that it is ready, shortly before the end.
 const FINISH_START_WITHIN: Duration = Duration::from_secs(5);
+
+const HAS_LEFT: &str = "the daemon stays stopped, because this node has left its cluster";
 
 pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
     let (file, host) = (args.place.config.clone(), HostDefaults::here());
@@ -61,6 +64,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let notify = SystemdNotifier::from_environment();
     let watchdog = Watchdog::start()?;
 
+    let progress = StartProgress::default();
     let mut start = Box::pin(daemon::start(
         &config,
         publish_ports,
@@ -68,10 +72,19 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
         settings.relay.unwrap_or_default(),
         may_found,
         is_requested,
+        progress.clone(),
     ));
     let mut early_signal = None;
     let (mut daemon, is_new) = tokio::select! {
-        started = &mut start => started?,
+        started = &mut start => match started {
+            // The operator has ended the membership, so the service has not failed.
+            Err(error) if progress.has_left() && notify.ready(HAS_LEFT) => {
+                tracing::warn!("{HAS_LEFT}: {error}");
+                return Ok(());
+            }
+            started => started?,
+        },
+        never = notify.follow_start(&progress) => match never {},
         why = &mut stopped => {
             let limit = if leaves && why == "SIGTERM" { FINISH_START_WITHIN } else { Duration::ZERO };
             let Ok(started) = timeout(limit, &mut start).await else {

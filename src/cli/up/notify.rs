@@ -1,6 +1,7 @@
 //! Notifications to systemd (sd_notify(3)): datagrams to the socket in `NOTIFY_SOCKET`.
 
 use std::{
+    convert::Infallible,
     ffi::OsString,
     io,
     os::{
@@ -10,7 +11,17 @@ use std::{
             net::{SocketAddr, UnixDatagram},
         },
     },
+    time::Duration,
 };
+
+use tokio::time::{Instant, sleep};
+use weft_core::model::printable;
+use weft_daemon::StartProgress;
+
+/// How long a start may wait for other hosts or an operator before systemd starts the units that follow. Most joins take less.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Interval at which the step of the start is read.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Sends notifications to systemd. Without `NOTIFY_SOCKET`, it sends none.
 pub(super) struct SystemdNotifier {
@@ -29,9 +40,31 @@ impl SystemdNotifier {
         }
     }
 
-    /// Reports that the daemon is up.
-    pub(super) fn ready(&self, status: &str) {
-        self.send_or_log(&format!("READY=1\nSTATUS={status}\n"));
+    /// Reports that the units that follow may start. Returns whether systemd has been notified.
+    pub(super) fn ready(&self, status: &str) -> bool {
+        self.send_or_log(&format!("READY=1\nSTATUS={status}\n")) && self.socket.is_some()
+    }
+
+    /// Shows the step of the start, and ends a long wait of systemd, which would hold up the container engines.
+    pub(super) async fn follow_start(&self, progress: &StartProgress) -> Infallible {
+        let (mut shown, mut last_work) = (None, Instant::now());
+        while self.socket.is_some() {
+            sleep(CHECK_EVERY).await;
+            if !progress.is_waiting() {
+                last_work = Instant::now();
+            }
+            let status = format!("starting: {}", printable(&progress.step()));
+            let current = (status, last_work.elapsed() >= WAIT_MAX);
+            match &current {
+                _ if shown.as_ref() == Some(&current) => {}
+                (status, true) => {
+                    self.ready(status);
+                }
+                (status, false) => self.status(status),
+            }
+            shown = Some(current);
+        }
+        std::future::pending().await
     }
 
     /// Reports that the daemon is stopping.
@@ -49,10 +82,11 @@ impl SystemdNotifier {
         self.send_or_log("WATCHDOG=1\n");
     }
 
-    fn send_or_log(&self, message: &str) {
-        if let Err(error) = self.send(message) {
-            tracing::warn!(%error, "cannot notify systemd");
-        }
+    /// Returns `false` after an error.
+    fn send_or_log(&self, message: &str) -> bool {
+        let sent = self.send(message);
+        sent.inspect_err(|error| tracing::warn!(%error, "cannot notify systemd"))
+            .is_ok()
     }
 
     fn send(&self, message: &str) -> io::Result<()> {

@@ -129,6 +129,10 @@ fn malformed(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
             "the line contains a non-breaking space: type its spaces again".to_owned()
         }
         Some(line) => format!("quotation marks are missing: {line}"),
+        // A layer does not know the newer keys.
+        None if error.message().contains("`data-dir`, ") => {
+            format!("{}, `{}`", error.message(), NEWER_KEYS.join("`, `"))
+        }
         None => error.message().to_owned(),
     };
     ConfigError::Malformed {

@@ -54,6 +54,8 @@ use std::{
 
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use self::withdraw::{WithdrawError, try_withdraw};
 use self::{
     addresses::ContainerAddresses, dns_probe::DnsProbe, follow::EngineFollower,
     names::ContainerCache, new_endpoints::NewEndpoints, process::EngineProcess,

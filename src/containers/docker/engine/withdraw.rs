@@ -9,8 +9,12 @@ use tokio::time::timeout;
 use weft_plugin::{Client, PluginAddress};
 
 use super::{
-    CALL_MAX, EngineConfig, ReconcileError, engine_checks::EngineVersion, listing::EngineNetwork,
-    names::UNCONNECTED_PREFIX, process::EngineProcess, uplinks::ipv6_bridge_name,
+    CALL_MAX, EngineConfig, ReconcileError,
+    engine_checks::EngineVersion,
+    listing::{EngineNetwork, GATEWAY_BRIDGE},
+    names::UNCONNECTED_PREFIX,
+    process::EngineProcess,
+    uplinks::ipv6_bridge_name,
 };
 
 /// Maximum total time. The engine calls the plugin for each container.
@@ -24,25 +28,44 @@ struct Disconnect<'a> {
     force: bool,
 }
 
+/// Why Weft's networks remain in the engine.
+#[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
+pub enum WithdrawError {
+    #[error("cannot remove Weft's networks from the Docker engine, because it does not run")]
+    NotRunning,
+    #[error("cannot remove Weft's networks from the Docker engine: {0}")]
+    Failed(String),
+}
+
 /// Disconnects all containers from Weft's networks and removes these networks from the engine. The plugin socket must be served.
 pub async fn withdraw(config: &EngineConfig) {
-    if !EngineProcess::new(&config.socket).is_accepting() {
-        return;
-    }
-    let client = Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX);
-    match timeout(WITHDRAW_MAX, withdraw_with(&client, &config.driver)).await {
-        Ok(Ok(())) => {}
-        // The engine is not running.
-        Ok(Err(ReconcileError::Call(error))) if error.is_gone() => {}
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot remove Weft's networks from the Docker engine: remove them with docker network rm");
-        }
+    match timeout(WITHDRAW_MAX, try_withdraw(config)).await {
+        Ok(Ok(()) | Err(WithdrawError::NotRunning)) => {}
+        Ok(Err(error)) => tracing::warn!("{error}; remove them with docker network rm"),
         Err(_late) => {
             tracing::warn!(
                 "removing Weft's networks from the Docker engine takes too long: remove the remaining ones with docker network rm"
             );
         }
     }
+}
+
+/// As [`withdraw`], with its result and without a total time limit.
+#[doc(hidden)]
+pub async fn try_withdraw(config: &EngineConfig) -> Result<(), WithdrawError> {
+    if !EngineProcess::new(&config.socket).is_accepting() {
+        return Err(WithdrawError::NotRunning);
+    }
+    let client = Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX);
+    let withdrawn = withdraw_with(&client, &config.driver).await;
+    withdrawn.map_err(|error| {
+        if matches!(&error, ReconcileError::Call(error) if error.is_gone()) {
+            WithdrawError::NotRunning
+        } else {
+            WithdrawError::Failed(error.to_string())
+        }
+    })
 }
 
 async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileError> {
@@ -53,7 +76,7 @@ async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileErr
     let ours = listed
         .iter()
         .filter(|network| network.driver == driver || network.name == ipv6_bridge_name(driver));
-    for network in ours {
+    for network in ours.clone() {
         let path = format!("/networks/{}", network.id);
         let detail: EngineNetwork = client.get(&path).await?;
         let disconnected = detail.containers.iter().map(|(container, endpoint)| {
@@ -79,6 +102,15 @@ async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileErr
             network = network.name,
             "network removed from the Docker engine: this node has left the cluster"
         );
+    }
+    // The engine creates this bridge for the first container of Weft. An older one belongs to a swarm or to the operator.
+    let first = ours.map(|network| &network.created).min();
+    let gateway = listed.iter().find(|network| network.name == GATEWAY_BRIDGE);
+    if let Some((gateway, first)) = gateway.zip(first)
+        && gateway.created > *first
+        && let Err(error) = client.delete(&format!("/networks/{}", gateway.id)).await
+    {
+        tracing::debug!(%error, "cannot remove {GATEWAY_BRIDGE}, probably because other networks use it");
     }
     Ok(())
 }
