@@ -34,6 +34,7 @@ mod sandbox;
 mod scripted_plugin;
 mod sites;
 mod strace;
+mod systemd_host;
 mod underlay;
 mod until;
 
@@ -62,5 +63,6 @@ pub use sandbox::Sandbox;
 pub use scripted_plugin::ScriptedPlugin;
 pub use sites::{NatRouter, Site, SiteNetwork};
 pub use strace::{Strace, SystemCalls};
+pub use systemd_host::SystemdHost;
 pub use underlay::{Namespace, Underlay, inside, open_in, udp_in};
 pub use until::{DEADLINE, Observation, until, until_within};

@@ -7,21 +7,15 @@ use std::sync::{
 
 use anyhow::{bail, ensure};
 use cluster_tests::{
-    cluster::{EngineHost, Engines, Observation, inside, until},
+    cluster::{Namespace, SystemdHost, Underlay, inside, run},
     manual::blocks,
 };
 use futures_util::FutureExt;
+use tokio::process::Command;
 
-use super::{WEFT, traefik::import_traefik};
+use super::{WEFT, systemd::INSTALL, traefik::IMPORT_TRAEFIK};
 
 const PAGE: &str = include_str!("../../../docs/guides/three-servers.md");
-/// Gives a host its own configuration file, a `systemctl` that starts the daemon, and a `reboot` that the test completes.
-const PREPARE: &str = r#"
-mkdir -p etc work; mount -t overlay etc -o "lowerdir=/etc,upperdir=$PWD/etc,workdir=$PWD/work" /etc
-mount --bind resolv.conf /etc/resolv.conf; touch /etc/weft.toml
-printf '#!/bin/sh\nsetsid weft up --config /etc/weft.toml >>/var/log/weft.log 2>&1 </dev/null &\ncase "$*" in *--no-block*) exit; esac\nuntil weft status; do sleep 1; done >/dev/null 2>&1\n' >bin/systemctl
-printf '#!/bin/sh\ndocker ps -q | xargs docker stop\n' >bin/reboot
-chmod +x bin/systemctl bin/reboot"#;
 /// The test has no registry. `redis-check-rdb` is the server under another name.
 const IMAGES: &str = r#"
 mkdir -p busybox/bin redis/data; cp /bin/busybox busybox/bin
@@ -32,61 +26,47 @@ ldd "$server" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-dir
 tar -C redis -c . | docker import --change 'WORKDIR /data' --change 'CMD ["/redis-server", "--protected-mode", "no"]' - redis:7"#;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, Docker, curl, Redis and the programs of .ci/tools"]
+#[ignore = "needs root, systemd-nspawn, Docker, curl, Redis and the programs of .ci/tools"]
 async fn before_release_guide_for_three_servers_works_as_printed() -> anyhow::Result<()> {
-    let mut engines = Engines::start(WEFT, 3).await?;
-
-    let outcome = follow_guide(&mut engines).await;
-
-    // Also after a failure, so that no container and no daemon remains.
-    for host in engines.hosts().iter().rev() {
-        host.shell(
-            "docker ps -aq | xargs -r docker rm --force; weft leave --force",
-            &[],
-        )
-        .await?;
+    let underlay = Underlay::create(1)?;
+    let mut hosts = Vec::new();
+    for number in 1..=3 {
+        let (name, address) = (format!("h{number}"), format!("192.0.2.1{number}"));
+        hosts.push(start_host(&name, underlay.switch(), &address).await?);
     }
-    outcome?;
-    engines.end()
-}
-
-async fn follow_guide(engines: &mut Engines) -> anyhow::Result<()> {
     let [file] = blocks(PAGE, "yaml")[..] else {
         bail!("the guide must have one Compose file")
     };
     let [init, join, network, front, web, request, update, reboot] = blocks(PAGE, "sh")[..] else {
         bail!("the guide must have eight blocks of commands")
     };
-    let hosts = engines.hosts();
-    for host in hosts {
-        prepare(host).await?;
-        host.shell(IMAGES, &[]).await?;
+    for host in &hosts {
         host.shell(r#"printf %s "$FILE" >compose.yml"#, &[("FILE", file)])
             .await?;
     }
-    import_traefik(&hosts[0]).await?;
-    let first = hosts[0].address().to_owned();
-    let token = run(&hosts[0], init, &[("SERVER1", &first)]).await?;
+    import(&hosts[0], IMPORT_TRAEFIK).await?;
+    let first = "192.0.2.11".to_owned();
+    let token = hosts[0].shell(init, &[("SERVER1", &first)]).await?;
     let variables = [
         ("SERVER1", &*first),
         ("TOKEN", token.lines().last().unwrap_or_default()),
     ];
     for host in &hosts[1..] {
-        run(host, join, &variables).await?;
+        host.shell(join, &variables).await?;
     }
-    run(&hosts[0], network, &variables).await?;
-    run(&hosts[0], front, &variables).await?;
+    hosts[0].shell(network, &variables).await?;
+    hosts[0].shell(front, &variables).await?;
     for host in &hosts[1..] {
-        run(host, web, &variables).await?;
+        host.shell(web, &variables).await?;
     }
-    let page = run(&hosts[1], request, &variables).await?;
+    let page = hosts[1].shell(request, &variables).await?;
     ensure!(blocks(PAGE, "text") == [page.as_str()], "{page}");
 
     let intruder = "docker run --rm --network shop busybox nc db 6379 2>&1 || weft policy denied";
-    let denied = run(&hosts[2], intruder, &[]).await?;
+    let denied = hosts[2].shell(intruder, &[]).await?;
     ensure!(denied.contains("6379/tcp"), "{denied}");
 
-    let client = format!("/proc/{}/ns/net", hosts[0].engine_pid().unwrap_or_default());
+    let client = underlay.host(0).path();
     let is_done = Arc::new(AtomicBool::new(false));
     let stop = is_done.clone();
     let request = request
@@ -96,27 +76,22 @@ async fn follow_guide(engines: &mut Engines) -> anyhow::Result<()> {
         let mut pages = Vec::new();
         while !stop.load(Relaxed) {
             pages.push(inside(
-                client.as_ref(),
+                &client,
                 &["env", "no_proxy=*", "sh", "-c", &request],
             )?);
         }
         anyhow::Ok(pages)
     });
     let changes = async {
-        for host in &engines.hosts()[1..] {
-            run(host, update, &variables).await?;
+        for host in &hosts[1..] {
+            host.shell(update, &variables).await?;
         }
-        run(&engines.hosts()[2], reboot, &variables).await?;
-        engines.reboot(2).await?;
-        let host = engines.host(2);
-        host.start_engine()?;
-        until("the host has booted", async || {
-            let socket = host.directory().join("run/docker.sock");
-            Ok(Observation::when(socket.exists(), String::new))
-        })
-        .await?;
-        prepare(host).await?;
-        run(host, "systemctl start weft; until docker ps | grep -q '(healthy)'; do sleep 1; done; sleep 3", &[]).await
+        // The shutdown may end the shell.
+        let _ = hosts[2].shell(reboot, &variables).await;
+        hosts[2].complete_reboot().await?;
+        hosts[2]
+            .until("docker ps | grep '(healthy)'; sleep 3")
+            .await
     };
     changes.inspect(|_| is_done.store(true, Relaxed)).await?;
 
@@ -137,22 +112,23 @@ async fn follow_guide(engines: &mut Engines) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) async fn prepare(host: &EngineHost) -> anyhow::Result<()> {
-    host.use_default_paths().await?;
-    host.shell(PREPARE, &[]).await.map(drop)
+/// Boots a host, and installs the package and the images.
+pub(super) async fn start_host(
+    name: &str,
+    switch: &Namespace,
+    address: &str,
+) -> anyhow::Result<SystemdHost> {
+    let host = SystemdHost::start(WEFT, name, switch, address).await?;
+    host.shell(INSTALL, &[]).await?;
+    import(&host, IMAGES).await?;
+    Ok(host)
 }
 
-/// Version 1 of Compose has another name, and cannot wait.
-pub(super) async fn run(
-    host: &EngineHost,
-    block: &str,
-    variables: &[(&str, &str)],
-) -> anyhow::Result<String> {
-    let compose = r#"export no_proxy='*'
-    if ! docker compose version >/dev/null 2>&1; then docker() {
-        [ "$1" = compose ] || { command docker "$@"; return; }
-        shift; docker-compose $(echo "$@" | sed 's/--wait//')
-        while command docker ps | grep -q 'health: starting'; do sleep 1; done
-    }; fi"#;
-    host.shell(&format!("{compose}\n{block}"), variables).await
+/// Runs a script on this machine, with the engine of a host.
+async fn import(host: &SystemdHost, script: &str) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).current_dir(&directory);
+    command.env("DOCKER_HOST", host.engine_socket()?);
+    run(command, b"").await?.done().map(drop)
 }

@@ -35,6 +35,7 @@ mod services;
 mod setup;
 mod soak;
 mod swarm;
+mod systemd;
 mod traefik;
 mod update;
 mod uplinks;

@@ -9,7 +9,7 @@ use cluster_tests::{
 };
 
 use crate::{
-    WEFT, guide, until_driver,
+    WEFT, until_driver,
     uplinks::{ensure_page, namespace_of, until_page},
 };
 
@@ -24,6 +24,13 @@ services:
 networks:
   default: {driver: weft, ipam: {driver: weft}}
 "#;
+/// Version 1 of Compose has another name, and cannot wait.
+const ANY_COMPOSE: &str = r#"export no_proxy='*'
+    if ! docker compose version >/dev/null 2>&1; then docker() {
+        [ "$1" = compose ] || { command docker "$@"; return; }
+        shift; docker-compose $(echo "$@" | sed 's/--wait//')
+        while command docker ps | grep -q 'health: starting'; do sleep 1; done
+    }; fi"#;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and Compose"]
@@ -113,5 +120,6 @@ async fn run(host: &EngineHost, block: &str) -> anyhow::Result<String> {
         ("WEFT_SOCKET", &*socket),
         ("COMPOSE_PROJECT_NAME", "shop"),
     ];
-    guide::run(host, block, &variables).await
+    host.shell(&format!("{ANY_COMPOSE}\n{block}"), &variables)
+        .await
 }

@@ -65,6 +65,11 @@ const CONTAINERS: [(&str, &[&str]); 4] = [
     ),
 ];
 
+/// Builds the image from the program of `.ci/tools`.
+pub(super) const IMPORT_TRAEFIK: &str = r#"program=$(realpath "$(command -v traefik)")
+        tar --create --dereference --directory "$(dirname "$program")" traefik --directory / lib64/ld-linux-x86-64.so.2 |
+            docker import --change 'ENTRYPOINT ["/traefik"]' - traefik:v3"#;
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker, curl and the programs of .ci/tools"]
 async fn document_has_the_configuration_of_the_docker_provider() -> anyhow::Result<()> {
@@ -139,11 +144,8 @@ async fn document_has_the_configuration_of_the_docker_provider() -> anyhow::Resu
 }
 
 /// Creates the image `traefik:v3` from the program of `.ci/tools`.
-pub(super) async fn import_traefik(host: &EngineHost) -> anyhow::Result<()> {
-    let script = r#"program=$(realpath "$(command -v traefik)")
-        tar --create --dereference --directory "$(dirname "$program")" traefik --directory / lib64/ld-linux-x86-64.so.2 |
-            docker import --change 'ENTRYPOINT ["/traefik"]' - traefik:v3"#;
-    host.shell(script, &[("DOCKER_HOST", &host.engine_socket())])
+async fn import_traefik(host: &EngineHost) -> anyhow::Result<()> {
+    host.shell(IMPORT_TRAEFIK, &[("DOCKER_HOST", &host.engine_socket())])
         .await
         .map(drop)
 }

@@ -1,0 +1,158 @@
+//! The life of the Debian package on a host with systemd and Docker.
+
+use anyhow::ensure;
+use cluster_tests::cluster::{Cluster, Sandbox, SystemdHost, Underlay};
+
+use super::WEFT;
+
+pub(super) const INSTALL: &str = "dpkg --install /share/weft_*.deb";
+/// What the package must leave as it was.
+const STATE: &str = "ip -brief link | grep -o '^[^@ ]*'; ip rule; ip -6 rule; nft --stateless list ruleset
+    docker network ls --format '{{.Name}} {{.Driver}}'; pgrep weft || true
+    find /run /var/lib /etc -name '*weft*' ! -path '/var/lib/docker/*'; systemctl is-system-running";
+const START_CONTAINERS: &str =
+    "mkdir -p box/bin; cp /bin/busybox box/bin; chroot box /bin/busybox --install /bin
+    echo hello >box/index.html; tar -C box -c . | docker import - box
+    docker run --detach --restart always --init --network app --name web box httpd -f -h /
+    docker run --detach --restart always --init --name other box sleep inf";
+const REQUEST: &str = "docker exec web ping -c 1 -W 1 far";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd-nspawn and dpkg-deb"]
+async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    let switch = cluster.underlay()?.switch();
+    let mut host = SystemdHost::start(WEFT, "h1", switch, "192.0.2.100").await?;
+    let before = host.shell(STATE, &[]).await?;
+
+    install_beside_an_older_program(&host).await?;
+    start_without_a_cluster(&host).await?;
+    leave(&host).await?;
+    join_late(&mut host, &cluster).await?;
+
+    cluster[0]
+        .run_line("network create app --encrypted")
+        .await?
+        .done()?;
+    let _far = Sandbox::join(&cluster[0], "app", "far").await?;
+    host.until("docker network inspect app").await?;
+    host.shell(START_CONTAINERS, &[]).await?;
+    host.until(REQUEST).await?;
+    host.shell("systemctl reboot --no-block", &[]).await?;
+    host.complete_reboot().await?;
+    host.until(REQUEST).await?;
+
+    upgrade(&host).await?;
+
+    host.shell("dpkg --purge weft", &[]).await?;
+    host.shell("docker rm --force web other", &[]).await?;
+    let after = host.shell(STATE, &[]).await?;
+    let states = [("BEFORE", &*before), ("AFTER", &*after)];
+    host.shell(r#"diff <(echo "$BEFORE") <(echo "$AFTER")"#, &states)
+        .await?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+async fn install_beside_an_older_program(host: &SystemdHost) -> anyhow::Result<()> {
+    let script = format!("cp /bin/false /usr/local/bin/weft; {INSTALL}");
+
+    let printed = host.shell(&script, &[]).await?;
+
+    ensure!(
+        printed.contains("/usr/local/bin/weft takes precedence"),
+        "{printed}"
+    );
+    let unit = "systemctl show --value --property ExecStart weft | grep path=/usr/bin/weft
+        dpkg --verify weft; test -s /usr/share/doc/weft/copyright; rm /usr/local/bin/weft";
+    host.shell(unit, &[]).await.map(drop)
+}
+
+async fn start_without_a_cluster(host: &SystemdHost) -> anyhow::Result<()> {
+    host.shell("! systemctl enable --now weft", &[]).await?;
+
+    host.until("journalctl --unit weft --priority err | grep 'does not belong to a cluster'")
+        .await?;
+    let advice = host.shell("weft doctor || true", &[]).await?;
+    ensure!(
+        advice.contains("`weft init`") && advice.contains("systemctl restart weft"),
+        "{advice}"
+    );
+    host.shell("weft init; systemctl restart weft", &[]).await?;
+    host.until("weft status --check").await?;
+    let log = host
+        .shell(
+            "journalctl --unit weft --priority info..info --output cat",
+            &[],
+        )
+        .await?;
+    ensure!(
+        log.lines().any(|line| line.trim().starts_with("INFO")),
+        "{log}"
+    );
+    Ok(())
+}
+
+async fn leave(host: &SystemdHost) -> anyhow::Result<()> {
+    host.shell("weft leave --force; systemctl restart docker", &[])
+        .await?;
+
+    host.until("systemctl status weft | grep 'has left its cluster'")
+        .await?;
+    host.until("! systemctl is-active weft && systemctl is-system-running")
+        .await
+        .map(drop)
+}
+
+/// The host boots while its seed is unreachable.
+async fn join_late(host: &mut SystemdHost, cluster: &Cluster) -> anyhow::Result<()> {
+    let token = cluster[0].client().token().await?.token;
+    let seed = cluster[0].address();
+    let settings = format!("join = [\"{seed}\"]\ntoken = \"{token}\"\nwireguard = \"userspace\"");
+    let script =
+        "rm -r /var/lib/weft; echo \"$SETTINGS\" >>/etc/weft.toml; systemctl reboot --no-block";
+    cluster.underlay()?.plug(0, false)?;
+
+    host.shell(script, &[("SETTINGS", &settings)]).await?;
+    host.complete_reboot().await?;
+
+    // Without the report of readiness, systemd would have ended the daemon before it started Docker.
+    let waits =
+        "systemctl is-active docker; test $(systemctl show --value --property NRestarts weft) = 0
+        systemctl status weft | grep 'Status:.*joining through'";
+    host.shell(waits, &[]).await?;
+    cluster.underlay()?.plug(0, true)?;
+    host.until("systemctl status weft | grep 'Status:.*this node is up'")
+        .await?;
+    let protected =
+        "test $(cat /proc/$(systemctl show --value --property MainPID weft)/oom_score_adj) -lt 0 ||
+        test $(systemctl show --value --property OOMScoreAdjust weft) -lt 0
+        test $(systemctl show --value --property OOMPolicy weft) = continue";
+    host.shell(protected, &[]).await.map(drop)
+}
+
+async fn upgrade(host: &SystemdHost) -> anyhow::Result<()> {
+    let script = format!(
+        "docker exec web sh -c 'ping -i 0.05 far >/pings & echo $! >/pid'
+        {INSTALL}
+        until weft status --check; do sleep 0.2; done
+        docker exec web sh -c 'kill -INT $(cat /pid); cat /pings' >pings"
+    );
+
+    host.shell(&script, &[]).await?;
+
+    let answers = host.shell("grep -o 'seq=[0-9]*' pings", &[]).await?;
+    let mut numbered = answers.lines().enumerate();
+    ensure!(
+        numbered.all(|(number, line)| line == format!("seq={number}")),
+        "{answers}"
+    );
+    let status = host
+        .shell("weft status | grep 'former program'", &[])
+        .await?;
+    let remedy = status.split('`').nth(1).unwrap_or("false");
+    host.shell(remedy, &[]).await?;
+    host.until(&format!("{REQUEST}; ! weft status | grep 'former program'"))
+        .await
+        .map(drop)
+}
