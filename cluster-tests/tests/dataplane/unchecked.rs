@@ -89,6 +89,7 @@ async fn probes_cause_no_ban_and_remedies_lift_none() -> anyhow::Result<()> {
     until_served_by(member, port, &["server"]).await?;
     assert_eq!(failure(banned, port)?, Some(ErrorKind::TimedOut));
 
+    host.shell("iptables-nft -D ufw-user-input -p tcp --dport 8080 -j ACCEPT")?;
     with_firewalls(host, &format!("{ufw}; ufw limit 8080/tcp"))?;
     // The sixth connection within 30 s would be rejected.
     for _ in 0..4 {

@@ -203,22 +203,30 @@ async fn write_during_a_long_start_is_sent_at_once() {
     let a = cluster.start(1, &disks.0, Spy::new().0).await;
     let slow = cluster.network("app", &[&a]).await.id;
     super::join(&a, "web").await;
-    let b = cluster.start(2, &disks.1, Spy::new().0).await;
-    let other = cluster.network("other", &[&a, &b]).await.id;
+    let other = cluster.network("other", &[&a]).await.id;
+    let entry = |value| TableEntry {
+        table: TableName::new("t").unwrap(),
+        key: key("k"),
+        value: Value::new(value).unwrap(),
+    };
+    // During a start, only stored keys can be written.
+    let put = a
+        .controller
+        .tables
+        .put("other", entry("old"), PutMode::Upsert);
+    put.await.unwrap();
     a.stop().await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     let a = cluster.start(1, &disks.0, Spy::new().0).await;
     // The start needs this lock to restore the endpoint.
     let _lock = a.controller.locks.lock(slow).await;
-    cluster.publish(&[&a]).await;
+    cluster.publish(&[&a, &b]).await;
     b.connect(&a).await;
-    b.controller.tables.list("other").await.unwrap();
-    let entry = TableEntry {
-        table: TableName::new("t").unwrap(),
-        key: key("k"),
-        value: Value::new("v").unwrap(),
-    };
 
-    let put = a.controller.tables.put("other", entry, PutMode::Upsert);
+    let put = a
+        .controller
+        .tables
+        .put("other", entry("new"), PutMode::Upsert);
     put.await.unwrap();
 
     b.until(other, "t", |entries| entries == 1).await;
