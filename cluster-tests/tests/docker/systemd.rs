@@ -7,7 +7,7 @@ use super::WEFT;
 
 pub(super) const INSTALL: &str = "dpkg --install /share/weft_*.deb";
 /// What the package must leave as it was.
-const STATE: &str = "ip -brief link | grep -o '^[^@ ]*'; ip rule; ip -6 rule; nft --stateless list ruleset
+const STATE: &str = "ip -brief link | grep -o '^[^@ ]*'; ip rule; ip -6 rule; nft --stateless list ruleset | sort
     docker network ls --format '{{.Name}} {{.Driver}}'; pgrep weft || true
     find /run /var/lib /etc -name '*weft*' ! -path '/var/lib/docker/*'; systemctl is-system-running";
 const START_CONTAINERS: &str =
