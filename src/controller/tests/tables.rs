@@ -201,9 +201,9 @@ async fn write_during_a_long_start_is_sent_at_once() {
     cluster.holds_entries = true;
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let other = cluster.network("other", &[&a]).await.id;
     let slow = cluster.network("app", &[&a]).await.id;
     super::join(&a, "web").await;
-    let other = cluster.network("other", &[&a]).await.id;
     let entry = |value| TableEntry {
         table: TableName::new("t").unwrap(),
         key: key("k"),
