@@ -320,16 +320,12 @@ impl RefusedLabels {
         let is_reverted = matches!(error, DefineError::Reverted(_));
         let error = ControllerError::from(error);
         // Other failures, such as a missing leader, have asked no node.
+        let has_asked = matches!(
+            error,
+            ControllerError::Service(ServiceError::NotInEffect { .. })
+        ) || matches!(&error, ControllerError::Named { error, .. } if matches!(**error, ControllerError::Timeout(_)));
         let delay = match last {
-            Some(last)
-                if matches!(
-                    error,
-                    ControllerError::Service(ServiceError::NotInEffect { .. })
-                        | ControllerError::Named { .. }
-                ) =>
-            {
-                REFUSED_RETRY_MAX.min(last.delay * 2)
-            }
+            Some(last) if has_asked => REFUSED_RETRY_MAX.min(last.delay * 2),
             Some(_) | None => RETRY,
         };
         let error = error.to_string();
