@@ -106,9 +106,7 @@ async fn probes_cause_no_ban_and_remedies_lift_none() -> anyhow::Result<()> {
     connect(member, port)?;
 
     let remove = "iptables-nft -P INPUT ACCEPT; iptables-nft -F INPUT";
-    let meter = "table inet own { set seen { type ipv4_addr; flags dynamic; }; chain in { type filter hook input priority 0;
-        tcp dport 8080 ct state new add @seen { ip saddr limit rate over 3/minute } drop; }; }";
-    host.shell(&format!("{remove}; nft '{meter}'"))?;
+    host.shell(&format!("{remove}; {}", rate_limit("input", 8080)))?;
     until_printed(
         &cluster[1],
         CHECK,
@@ -128,6 +126,81 @@ async fn probes_cause_no_ban_and_remedies_lift_none() -> anyhow::Result<()> {
     let rules = host.shell("nft list chain inet own in")?;
     let places = ["192.0.2.3 drop", "8081 accept", "8081 drop"].map(|rule| rules.find(rule));
     ensure!(places[0].is_some() && places.is_sorted(), "{rules}");
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn limits_before_the_routing_and_in_containers_get_no_probes() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let server = Backend::start(&cluster[1], "server").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    let host = cluster.host(0)?.path();
+    shell(&host, &rate_limit("prerouting", 8080))?;
+    shell(server.sandbox.path(), &rate_limit("input", 80))?;
+
+    let listed = [
+        "8080/tcp: the firewall limits the rate",
+        "server in network app: cannot answer probes in the container: its firewall limits",
+    ];
+    until_printed(&cluster[1], CHECK, 0, &listed).await?;
+
+    for namespace in [&*host, server.sandbox.path()] {
+        let counted = shell(namespace, "nft list set inet own seen")?;
+        ensure!(!counted.contains("elements"), "{counted}");
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn limit_on_the_port_of_the_members_has_a_remedy() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    let host = cluster.host(0)?;
+    host.shell(&rate_limit("input", cluster[0].address().port()))?;
+
+    let fix = until_only(&cluster[0], "doctor", "firewall", "exempt the members").await?;
+    host.shell(&fix)?;
+
+    until_printed(&cluster[0], "doctor", 0, &["firewall     ok"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn sample_of_the_connections_is_admitted() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    let mut containers = vec![join(&cluster, 0, "app", "first").await?];
+    until_printed(&cluster[0], "doctor", 0, &["dataplane    ok"]).await?;
+
+    for number in 0..6 {
+        containers.push(join(&cluster, 0, "app", &format!("c{number}")).await?);
+    }
+
+    until_printed(&cluster[0], "doctor", 0, &["not checked: some connections"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn changed_mtu_of_the_host_is_reported_unless_it_is_repaired() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    weft(&cluster[0], "host join app").await?;
+    let host = cluster.host(0)?;
+    until_printed(&cluster[0], CHECK, 0, &["no faults found"]).await?;
+
+    host.shell("ip link set weft-app mtu 1300")?;
+    let status = cluster[0].run_line(CHECK).await?;
+
+    let link = host.shell("ip link show weft-app")?;
+    ensure!(
+        status.stdout.contains("has MTU 1300") || link.contains("mtu 1450"),
+        "{status:?}"
+    );
     cluster.end().await
 }
 
@@ -234,4 +307,12 @@ async fn frozen_node_makes_changes_of_services_fail_temporarily() -> anyhow::Res
         );
     }
     cluster.end().await
+}
+
+/// Returns a command that counts the connections of each sender to a port.
+fn rate_limit(hook: &str, port: u16) -> String {
+    format!(
+        "nft 'table inet own {{ set seen {{ type ipv4_addr; flags dynamic; }}; chain in {{ type filter hook {hook} priority 0;
+        tcp dport {port} ct state new add @seen {{ ip saddr limit rate over 3/minute }} drop; }}; }}'"
+    )
 }

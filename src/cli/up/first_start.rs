@@ -82,7 +82,7 @@ fn firewall(root: &Path) -> Option<&'static str> {
         );
     }
     root.join("run/firewalld.pid").exists().then_some(
-        "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,9339/udp} && firewall-cmd --reload  \
+        "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,9339/udp} && firewall-cmd --add-port={9338/tcp,9338/udp,9339/udp}  \
          # open 4789/udp only for the other nodes: `weft doctor` prints the rules",
     )
 }

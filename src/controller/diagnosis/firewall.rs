@@ -8,10 +8,7 @@ use weft_core::{
     diagnosis::firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
     model::Family,
 };
-use weft_dataplane::{
-    Inspector,
-    nft::{Table, TableFamily},
-};
+use weft_dataplane::Inspector;
 
 /// Time limit for all rules if a status or another node waits for them. Such a node waits for at least 5 s.
 pub(super) const BRIEF_LIMIT: Duration = Duration::from_secs(3);
@@ -20,8 +17,6 @@ const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const OUTPUT_MAX: u64 = 32 << 20;
 /// Part of the comment that iptables prints instead of a table with rules of `nft`.
 const INCOMPATIBLE: &str = "incompatible";
-/// The tables in which iptables has a chain `OUTPUT`.
-const IPTABLES_TABLES: [&str; 5] = ["filter", "mangle", "nat", "raw", "security"];
 
 /// Why some rules of a firewall are unknown.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +47,30 @@ pub(super) async fn read_of_relay(
     inspector: &Inspector,
     limit: Duration,
 ) -> (Firewall, Option<FirewallError>) {
-    read_chains(inspector, &Family::BOTH, chains_of_relay(inspector), limit).await
+    let families = &Family::BOTH;
+    let chains = async {
+        Ok([
+            inspector.input_chains(families).await?,
+            inspector.output_chains(families).await?,
+        ]
+        .concat())
+    };
+    read_chains(inspector, families, chains, limit).await
+}
+
+/// The same for rate limits, which may come before the routing.
+pub(super) async fn read_limits(
+    inspector: &Inspector,
+    families: &[Family],
+) -> (Firewall, Option<FirewallError>) {
+    let chains = async {
+        Ok([
+            inspector.input_chains(families).await?,
+            inspector.prerouting_chains(families).await?,
+        ]
+        .concat())
+    };
+    read_chains(inspector, families, chains, BRIEF_LIMIT).await
 }
 
 /// Returns the command that opens the port of a dropped packet for all senders that are not banned.
@@ -67,27 +85,6 @@ pub(super) fn open_for_all(
         is_reply: false,
     };
     firewall.opening_command(owner, &[(opening, packet)])
-}
-
-/// As [`Inspector::input_chains`], with the output chains of this host.
-async fn chains_of_relay(inspector: &Inspector) -> io::Result<Vec<Option<Family>>> {
-    let mut chains = inspector.input_chains(&Family::BOTH).await?;
-    let tables = Table::new(TableFamily::Inet, "");
-    for (kind, family) in [
-        (TableFamily::Ip, Some(Family::V4)),
-        (TableFamily::Ip6, Some(Family::V6)),
-        (TableFamily::Inet, None),
-    ] {
-        for (table, chain) in tables.output_chains(kind).await? {
-            if !table.starts_with("weft") {
-                chains
-                    .push(family.filter(|_| {
-                        chain == "OUTPUT" && IPTABLES_TABLES.contains(&table.as_str())
-                    }));
-            }
-        }
-    }
-    Ok(chains)
 }
 
 async fn read_chains(

@@ -16,7 +16,8 @@ use weft_core::{
     diagnosis::{
         Check, Finding,
         evidence::Cause,
-        firewall::IncomingPacket,
+        firewall::{IncomingPacket, Opening},
+        packets::PacketHook,
         trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
     },
     model::{Family, NetworkRecord, Port, PortProtocol},
@@ -275,11 +276,19 @@ async fn inspect(
         let owner = firewall.dropping(&packet).pop();
         facts.firewall = owner.map(|owner| {
             let command = firewall::open_for_all(&firewall, &owner, &packet);
-            // Otherwise a rule bans the source itself.
-            (
-                owner.describe(),
-                command.unwrap_or_else(|| owner.command([port].into_iter())),
-            )
+            // An opening for the source alone leaves the bans of others in effect.
+            let for_source = || {
+                let peers = Vec::from_iter(packet.source.map(Into::into));
+                owner.command_for(
+                    PacketHook::Input,
+                    &[Opening {
+                        port,
+                        peers,
+                        is_reply: false,
+                    }],
+                )
+            };
+            (owner.describe(), command.unwrap_or_else(for_source))
         });
     }
     Ok(InspectedSandbox { facts, unread })

@@ -407,7 +407,7 @@ impl OwnHost {
         let family = Family::of(own);
         let rules = async {
             let host = Inspector::open(None).await.ok()?;
-            let (rules, error) = firewall::read(&host, &[family], firewall::BRIEF_LIMIT).await;
+            let (rules, error) = firewall::read_limits(&host, &[family]).await;
             error.is_none().then_some(rules)
         };
         let rules = rules.await;

@@ -16,16 +16,19 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use weft_core::{
-    diagnosis::evidence::{ContainerInterface, ExpectedInterface},
+    diagnosis::{
+        evidence::{ContainerInterface, ExpectedInterface},
+        firewall::IncomingPacket,
+    },
     keys::parse_boolean,
-    model::{EndpointId, Name, NetworkId, NetworkRecord, PortProtocol},
+    model::{EndpointId, Family, Name, NetworkId, NetworkRecord, PortProtocol},
     services::labels,
     tables::CONTAINER_LABELS,
 };
 use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
 use weft_store::StoredEndpoint;
 
-use super::DiagnosisInputs;
+use super::{DiagnosisInputs, firewall, host::tcp};
 use crate::{
     Context, ControllerError, EntryPublisher, context::local_store::LocalStore,
     endpoints::properties::record,
@@ -223,6 +226,26 @@ impl OwnSandbox {
         }
     }
 
+    /// Returns whether the rules that can be read count the connections to one of these ports towards a ban.
+    async fn limits_senders(&self, ports: &[u16]) -> bool {
+        if ports.is_empty() {
+            return false;
+        }
+        let families = Vec::from_iter(self.expected.addresses.iter().copied().map(Family::of));
+        let (rules, _unread) = firewall::read_limits(&self.inspector, &families).await;
+        families.iter().any(|&family| {
+            ports.iter().any(|&port| {
+                rules.counts_sender(&IncomingPacket {
+                    port: tcp(port),
+                    family,
+                    interface: None,
+                    source: None,
+                    destination: None,
+                })
+            })
+        })
+    }
+
     pub(super) async fn interface(&self) -> io::Result<Option<ContainerInterface>> {
         let ExpectedInterface { addresses, mac, .. } = &self.expected;
         self.inspector.find_interface(addresses, Some(*mac)).await
@@ -277,6 +300,11 @@ impl ProbeServers {
         }
         if running.len() >= SERVERS_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        if sandbox.limits_senders(&ports).await {
+            return Err(io::Error::other(
+                "its firewall limits the rate of each sender, and could ban the clients",
+            ));
         }
         let server = TransferServer::open(&sandbox.inspector, addresses.clone(), &ports).await?;
         let target = ProbeTarget {

@@ -325,6 +325,11 @@ impl Services {
         of_services.into_iter().chain(of_host).collect()
     }
 
+    /// Returns the MTU of the host's interface if it is not that of the network, and then starts a repair.
+    pub(crate) async fn check_host_mtu(&self, network: &NetworkRecord) -> Option<u32> {
+        self.hosts.check_mtu(network).await
+    }
+
     async fn create_now(
         &self,
         network: &NetworkRecord,

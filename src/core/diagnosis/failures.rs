@@ -37,7 +37,7 @@ pub fn group(failures: impl IntoIterator<Item = ProbeFailure>) -> Vec<(NodeId, F
             .filter_map(|failure| failure.cause.command.as_deref());
         let mut steps: Vec<&str> = Vec::new();
         for step in commands.flat_map(|command| command.split(" && ")) {
-            // The last occurrence counts, because a reload must follow the changes.
+            // The last occurrence counts, because the commands of release 0.4.0 end with a reload.
             steps.retain(|earlier| *earlier != step);
             steps.push(step);
         }

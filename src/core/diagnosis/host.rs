@@ -97,10 +97,43 @@ impl HostFacts {
     pub fn findings_with(&self, closed: &[Port]) -> Vec<Finding> {
         let dropped = self.dropped_ports(closed).into_iter();
         let mut findings: Vec<_> = dropped.map(|(_, finding)| finding).collect();
+        findings.extend(self.limited_members());
         findings.extend(self.underlay.iter().flat_map(UnderlayFacts::findings));
         findings.extend(self.tables.iter().filter_map(TableUsage::finding));
         findings.extend(self.disk.as_ref().and_then(DiskFacts::finding));
         findings
+    }
+
+    /// Warns of rate limits on the streams of members, which open several connections at once.
+    fn limited_members(&self) -> impl Iterator<Item = Finding> {
+        let port = Port {
+            protocol: PortProtocol::Tcp,
+            number: self.own_port,
+        };
+        let mut limited = BTreeMap::<_, Vec<IpNet>>::new();
+        for packet in self.packets.iter().filter(|packet| packet.port == port) {
+            if let Some(source) = packet.source {
+                let peer = if is_inside_wireguard(packet) {
+                    WIREGUARD_PREFIX.into()
+                } else {
+                    source.into()
+                };
+                for (owner, hook) in self.firewall.counting(packet) {
+                    limited
+                        .entry((owner, hook, packet.family))
+                        .or_default()
+                        .push(peer);
+                }
+            }
+        }
+        limited.into_iter().map(move |((owner, hook, _), peers)| {
+            let text = format!(
+                "{} limits the connections of other nodes to {port}, and can ban them; exempt the members",
+                owner.describe()
+            );
+            let opening = Opening { port, peers, is_reply: false };
+            Check::Firewall.warning(text).fixed_by(owner.command_for(hook, &[opening]))
+        })
     }
 
     /// Returns the chains that drop the packets of other nodes, according to their rules.

@@ -35,9 +35,6 @@ pub(super) struct EngineNetwork {
     pub(super) name: String,
     #[serde(default)]
     pub(super) driver: String,
-    /// In the format of RFC 3339.
-    #[serde(default)]
-    pub(super) created: String,
     /// Whether its containers have no route to the host.
     #[serde(default)]
     pub(super) internal: bool,

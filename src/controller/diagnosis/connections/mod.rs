@@ -55,6 +55,8 @@ pub(super) struct FirstAttempts {
     pub(super) unreachable: BTreeSet<NodeId>,
     /// Notes, and the checks that could not run.
     pub(super) diagnosis: Diagnosis,
+    /// Whether a limit has left out connections.
+    is_sample: bool,
 }
 
 /// The clients of one container.
@@ -120,6 +122,7 @@ impl ConnectionChecks {
                     .any(|own| own.joined && own.record.network == network.id)
         });
         networks.shuffle(&mut entropy());
+        all.is_sample = networks.len() > pairs;
         networks.truncate(pairs);
         let share = pairs.div_ceil(networks.len().max(1));
         let of_networks = networks
@@ -127,6 +130,11 @@ impl ConnectionChecks {
             .map(|network| self.probe_network(members, Arc::new(network), share));
         for attempts in join_all(of_networks).await {
             all.append(attempts?);
+        }
+        if all.is_sample {
+            let reason =
+                "some connections: the probes are a sample; `weft trace` checks a particular one";
+            all.diagnosis.skip(Check::Dataplane, reason);
         }
         Ok(all)
     }
@@ -144,8 +152,15 @@ impl ConnectionChecks {
             unprobed.add_service(service);
         }
         services.shuffle(&mut entropy());
-        services.truncate(pairs.div_ceil(CLIENTS_MAX));
-        let containers = self
+        let services_max = pairs.div_ceil(CLIENTS_MAX);
+        let has_all_services = services.len() <= services_max
+            && services.iter().all(|service| {
+                sources.len() <= CLIENTS_MAX
+                    && service.spec.ports.len() <= PORTS_MAX
+                    && service.ready_backends().count() <= BACKENDS_MAX.min(pairs)
+            });
+        services.truncate(services_max);
+        let (containers, has_all_pairs) = self
             .choose_containers(&network, &sources, &services, pairs)
             .await?;
         let policy = self.policies.snapshot(&network).await?;
@@ -173,6 +188,15 @@ impl ConnectionChecks {
         all.diagnosis
             .findings
             .extend(join_all(checked).await.into_iter().flatten());
+        if sources.iter().any(|source| source.path.is_none())
+            && let Some(mtu) = self.services.check_host_mtu(&network).await
+        {
+            let text = format!(
+                "the host's interface in network {} has MTU {mtu}, unlike the network; the daemon restores it",
+                network.name
+            );
+            all.diagnosis.findings.push(Check::Mtu.warning(text));
+        }
         let mut to_services = Vec::new();
         for service in &services {
             let kinds = service_probes(service, &targets);
@@ -199,6 +223,12 @@ impl ConnectionChecks {
         }
         all.append(FirstAttempts::of(to_services).await);
         unprobed.report(&network.name, &mut all.diagnosis);
+        let has_all_ports = targets.values().all(|target| {
+            let mut addresses = target.addresses.iter();
+            addresses
+                .all(|address| BTreeSet::from_iter(target.ports_at(*address)).len() <= PORTS_MAX)
+        });
+        all.is_sample = !(has_all_pairs && has_all_services && has_all_ports);
         Ok(all)
     }
 
@@ -234,14 +264,14 @@ impl ConnectionChecks {
         Ok(sources)
     }
 
-    /// Returns a sample of the containers of a network, with some backends of each of these services.
+    /// Returns a sample of the containers of a network, with some backends of each of these services, and whether it has all pairs.
     async fn choose_containers(
         &self,
         network: &NetworkRecord,
         sources: &[Arc<OwnSandbox>],
         services: &[Service],
         pairs: usize,
-    ) -> Result<BTreeMap<EndpointId, ProbedContainer>, ControllerError> {
+    ) -> Result<(BTreeMap<EndpointId, ProbedContainer>, bool), ControllerError> {
         let mut rows = self.handle.rows(ENDPOINTS.of(network.id)).await?;
         rows.retain(|row| !is_host(row.owner, row.record.id));
         let mut chosen = BTreeMap::new();
@@ -283,7 +313,7 @@ impl ConnectionChecks {
                 }
             }
         }
-        Ok(chosen)
+        Ok((chosen, sources.len() * rows.len() <= pairs))
     }
 
     fn local_probes(&self, network: &Arc<NetworkRecord>, source: &Arc<OwnSandbox>) -> Vec<Probe> {
@@ -426,6 +456,7 @@ impl FirstAttempts {
     }
 
     fn append(&mut self, other: Self) {
+        self.is_sample |= other.is_sample;
         self.passed.extend(other.passed);
         self.failed.extend(other.failed);
         self.unreachable.extend(other.unreachable);

@@ -342,6 +342,12 @@ impl Hosts {
         }
     }
 
+    /// Returns the MTU of the host's interface if it is not that of the network, and then starts a repair.
+    pub(super) async fn check_mtu(&self, network: &NetworkRecord) -> Option<u32> {
+        let changed = self.endpoints.changed_mtu(network).await;
+        changed.inspect(|_| self.guard.outdated.notify_one())
+    }
+
     /// Compares the host's routes and the number of its rules with the kernel, if it is a member of this network.
     pub(super) async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
         let stored = self.endpoints.of_member(network).await.ok()??;

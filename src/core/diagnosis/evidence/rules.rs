@@ -233,7 +233,12 @@ impl PlaceFacts {
         let openings = Vec::from_iter(openings);
         // An opening for all senders must not precede the rules that ban some.
         if openings.iter().all(|opening| opening.peers.is_empty()) {
-            return command_before(rule, hook, &openings);
+            let has_no_place = hook == PacketHook::Input
+                && host
+                    .predicted
+                    .iter()
+                    .any(|(owner, finding)| *owner == owner_of(rule) && finding.command.is_none());
+            return command_before(rule, hook, &openings).filter(|_| !has_no_place);
         }
         Some(owner_of(rule).command_for(hook, &openings))
     }

@@ -40,7 +40,13 @@ impl FirewallOwner {
         for opening in openings {
             match self {
                 Self::Ufw => commands.extend(opening.for_ufw()),
-                Self::Firewalld { zone } => commands.extend(opening.for_firewalld(zone.as_deref())),
+                Self::Firewalld { zone } => {
+                    // A reload would end the bans that are not permanent.
+                    for arguments in opening.for_firewalld(zone.as_deref()) {
+                        commands.push(format!("firewall-cmd{arguments}"));
+                        commands.push(format!("firewall-cmd --permanent{arguments}"));
+                    }
+                }
                 Self::Iptables { program, table } => {
                     let chain = hook.to_string().to_ascii_uppercase();
                     let start = format!("{program} -t {} -I {chain}", quote(table));
@@ -54,9 +60,6 @@ impl FirewallOwner {
                     ));
                 }
             }
-        }
-        if matches!(self, Self::Firewalld { .. }) {
-            commands.push("firewall-cmd --reload".to_owned());
         }
         commands.join(" && ")
     }
@@ -100,7 +103,7 @@ impl Opening {
     fn for_firewalld(&self, zone: Option<&str>) -> Vec<String> {
         let Port { protocol, number } = self.port;
         let zone = zone.map(|zone| format!(" --zone={}", quote(zone)));
-        let start = format!("firewall-cmd --permanent{}", zone.unwrap_or_default());
+        let start = zone.unwrap_or_default();
         if self.peers.is_empty() {
             return vec![format!("{start} --add-port={}", self.port)];
         }

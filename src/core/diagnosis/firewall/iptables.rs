@@ -32,6 +32,7 @@ impl Firewall {
                 let table = RuleTable {
                     family: Some(family),
                     inputs: Vec::new(),
+                    preroutings: Vec::new(),
                     outputs: Vec::new(),
                     chains: BTreeMap::new(),
                 };
@@ -45,6 +46,7 @@ impl Firewall {
                     table.chains.insert(chain[1..].to_owned(), Vec::new());
                     let hooked = match *chain {
                         ":INPUT" => &mut table.inputs,
+                        ":PREROUTING" => &mut table.preroutings,
                         ":OUTPUT" => &mut table.outputs,
                         _ => continue,
                     };

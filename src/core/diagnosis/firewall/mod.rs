@@ -22,6 +22,8 @@ use crate::model::{Family, Port};
 
 /// Maximum depth of jumps; the kernel has a lower one. A deeper chain counts as accepting.
 const DEPTH_MAX: usize = 32;
+/// The chains with the rules of ufw's users.
+const UFW_USER_CHAINS: [&str; 2] = ["ufw-user-input", "ufw6-user-input"];
 
 /// The first packet of a connection to a host.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -91,7 +93,8 @@ struct RuleTable {
     family: Option<Family>,
     /// The chains at the input hook, each with its owner and whether its policy accepts.
     inputs: Vec<(String, FirewallOwner, bool)>,
-    /// The same for the output hook.
+    /// The same for the prerouting and output hooks.
+    preroutings: Vec<(String, FirewallOwner, bool)>,
     outputs: Vec<(String, FirewallOwner, bool)>,
     chains: BTreeMap<String, Vec<FirewallRule>>,
 }
@@ -171,13 +174,7 @@ impl Firewall {
                 if outcomes.may_pass(*policy_accepts) {
                     continue;
                 }
-                let is_ufw = table.chains.contains_key("ufw-before-input")
-                    || table.chains.contains_key("ufw6-before-input");
-                let owner = if is_ufw {
-                    FirewallOwner::Ufw
-                } else {
-                    firewalld(visited.into_keys()).unwrap_or_else(|| owner.clone())
-                };
+                let owner = front_end(visited.into_keys()).unwrap_or_else(|| owner.clone());
                 chains.push((table, chain.as_str(), owner));
             }
         }
@@ -190,9 +187,13 @@ impl Firewall {
     }
 }
 
-/// Recognises firewalld, with either backend, by the chains that a packet has passed.
-fn firewalld<'a>(chains: impl Iterator<Item = &'a str>) -> Option<FirewallOwner> {
+/// Returns the program that manages the chains that a packet has visited.
+fn front_end<'a>(chains: impl Iterator<Item = &'a str>) -> Option<FirewallOwner> {
     let chains: Vec<&str> = chains.map(|it| it.trim_start_matches("filter_")).collect();
+    // `ufw disable` leaves its other chains behind.
+    if UFW_USER_CHAINS.iter().any(|chain| chains.contains(chain)) {
+        return Some(FirewallOwner::Ufw);
+    }
     let zones = chains.iter().filter_map(|it| it.strip_prefix("IN_"));
     let zone = zones
         .filter(|it| !it.starts_with("policy_"))

@@ -1,6 +1,6 @@
 //! Reads the output of `nft --json list ruleset` (libnftables-json(5)).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -30,32 +30,37 @@ impl Firewall {
             let of_kind = |kind| objects.iter().filter(move |it| it.0 == kind).map(|it| it.1);
             let sets = of_kind("set").map(|set| (text(&set["name"]), &set["elem"]));
             let (sets, mut chains) = (sets.collect(), BTreeMap::<_, Vec<_>>::new());
+            let statements = of_kind("rule").flat_map(|rule| items(&rule["expr"]));
+            let matched = statements
+                .map(|statement| text(&statement["match"]["right"]))
+                .collect();
             for rule in of_kind("rule") {
                 let rules = chains.entry(text(&rule["chain"]).to_owned()).or_default();
-                rules.extend(read_rule(rule, &sets));
+                rules.extend(read_rule(rule, &sets, &matched));
             }
             let mut known = self
                 .tables
                 .iter()
                 .flat_map(|table| table.inputs.iter().chain(&table.outputs));
-            let is_of_iptables = only.is_some() && known.any(|(_, owner, _)| {
-    matches!(owner, FirewallOwner::Iptables { table, .. } if table == name)
-});
-            let [inputs, outputs] =
-                [("input", "INPUT"), ("output", "OUTPUT")].map(|(hook, builtin)| {
-                    of_kind("chain")
-                        .filter(|listed| listed["hook"] == hook)
-                        .filter(|listed| !is_of_iptables || listed["name"] != builtin)
-                        .map(|listed| {
-                            let chain = [family, name, text(&listed["name"])].map(str::to_owned);
-                            let accepts = listed["policy"] != "drop";
-                            (chain[2].clone(), FirewallOwner::Nftables { chain }, accepts)
-                        })
-                        .collect::<Vec<_>>()
+            let is_of_iptables = only.is_some()
+                && known.any(|(_, owner, _)| {
+                    matches!(owner, FirewallOwner::Iptables { table, .. } if table == name)
                 });
+            let [inputs, preroutings, outputs] = ["input", "prerouting", "output"].map(|hook| {
+                of_kind("chain")
+                    .filter(|listed| listed["hook"] == hook)
+                    .filter(|listed| !is_of_iptables || listed["name"] != hook.to_uppercase())
+                    .map(|listed| {
+                        let chain = [family, name, text(&listed["name"])].map(str::to_owned);
+                        let accepts = listed["policy"] != "drop";
+                        (chain[2].clone(), FirewallOwner::Nftables { chain }, accepts)
+                    })
+                    .collect::<Vec<_>>()
+            });
             self.tables.push(RuleTable {
                 family: only,
                 inputs,
+                preroutings,
                 outputs,
                 chains,
             });
@@ -65,7 +70,7 @@ impl Firewall {
 }
 
 /// Returns one rule for each verdict, and for each statement that counts packets for their sender.
-fn read_rule(listed: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
+fn read_rule(listed: &Value, sets: &NamedSets<'_>, matched: &BTreeSet<&str>) -> Vec<FirewallRule> {
     let position = listed["handle"].as_u64().unwrap_or_default();
     let rule = |conditions, action| FirewallRule {
         conditions,
@@ -78,7 +83,7 @@ fn read_rule(listed: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
             rules.push(rule(conditions, action));
             break;
         }
-        if counts_sender(statement) {
+        if counts_sender(statement, listed, matched) {
             rules.push(rule(conditions.clone(), RuleAction::Count));
         }
         match tagged(statement) {
@@ -112,9 +117,16 @@ fn read_rule(listed: &Value, sets: &NamedSets<'_>) -> Vec<FirewallRule> {
     rules
 }
 
-fn counts_sender(statement: &Value) -> bool {
+/// Returns whether a statement of a rule counts for a limit. A set only keeps statistics if its rule has no verdict, and it is not among
+/// the `matched` values of any rule.
+fn counts_sender(statement: &Value, rule: &Value, matched: &BTreeSet<&str>) -> bool {
     match tagged(statement) {
-        Some(("meter" | "set", _)) => true,
+        Some(("meter" | "set", update)) => {
+            update["set"]
+                .as_str()
+                .is_some_and(|set| matched.contains(set))
+                || items(&rule["expr"]).any(|part| read_verdict(part).is_some())
+        }
         Some(("xt", extension)) => ["recent", "hashlimit"].contains(&text(&extension["name"])),
         Some(_) | None => false,
     }

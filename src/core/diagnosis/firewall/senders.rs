@@ -3,26 +3,41 @@
 use std::{cmp::Reverse, collections::BTreeSet, slice};
 
 use super::{
-    CheckedPacket, DEPTH_MAX, Firewall, FirewallOwner, IncomingPacket, Opening, RuleAction,
-    RuleTable,
+    CheckedPacket, DEPTH_MAX, Firewall, FirewallOwner, FirewallRule, IncomingPacket, Opening,
+    PacketField, RuleAction, RuleTable, UFW_USER_CHAINS, front_end,
 };
 use crate::diagnosis::{packets::PacketHook, quote};
 
-/// The chains with the rules of ufw's users.
-const UFW_USER_CHAINS: [&str; 2] = ["ufw-user-input", "ufw6-user-input"];
-
-/// A chain, and the [position](super::FirewallRule::position) of a rule in it.
+/// A chain, and the [position](FirewallRule::position) of a rule in it.
 type RulePlace<'a> = (&'a str, u64);
 
 impl Firewall {
     /// Returns whether a rule may count a packet for a limit of its sender, as `ufw limit` does.
     #[doc(hidden)]
     pub fn counts_sender(&self, packet: &IncomingPacket) -> bool {
-        self.tables_of(packet.family).any(|table| {
-            let mut chains = table.inputs.iter();
-            let mut visited = BTreeSet::new();
-            chains.any(|(chain, ..)| table.may_count(chain, packet.into(), &mut visited, 0))
-        })
+        !self.counting(packet).is_empty()
+    }
+
+    /// Returns the owners and hooks of the chains with such a rule.
+    pub(crate) fn counting(&self, packet: &IncomingPacket) -> Vec<(FirewallOwner, PacketHook)> {
+        let mut found = Vec::new();
+        for table in self.tables_of(packet.family) {
+            for (hook, chains) in [
+                (PacketHook::Prerouting, &table.preroutings),
+                (PacketHook::Input, &table.inputs),
+            ] {
+                for (chain, owner, _) in chains {
+                    let mut visited = BTreeSet::new();
+                    if table.may_count(chain, packet.into(), &mut visited, 0) {
+                        found.push((
+                            front_end(visited.into_iter()).unwrap_or_else(|| owner.clone()),
+                            hook,
+                        ));
+                    }
+                }
+            }
+        }
+        found
     }
 
     /// Returns the command that accepts dropped packets, each with its opening. A rule for all senders comes just before the one that
@@ -40,11 +55,16 @@ impl Firewall {
                 commands.push((0, first()));
                 continue;
             }
-            let (base, place) = self.rule_for_all(owner, packet)?;
+            let (rules, base, place) = self.rule_for_all(owner, packet)?;
             let (chain, position) = place.unwrap_or((base, u64::MAX));
             let command = match owner {
                 FirewallOwner::Ufw if UFW_USER_CHAINS.contains(&chain) => return None,
                 FirewallOwner::Ufw | FirewallOwner::Firewalld { .. } => first(),
+                // Behind a trap for port scans, an opening would get the clients banned.
+                _ if rules.may_count(base, (*packet).into(), &mut BTreeSet::new(), 0) => {
+                    return None;
+                }
+                _ if place.is_some_and(|place| rules.has_later_ban(place, packet)) => return None,
                 FirewallOwner::Iptables { program, table } => {
                     let place = match place {
                         Some(_) => format!("-I {} {position}", quote(chain)),
@@ -66,30 +86,25 @@ impl Firewall {
             };
             commands.push((position, command));
         }
-        if matches!(owner, FirewallOwner::Firewalld { .. }) {
-            // It reloads once.
-            let openings = Vec::from_iter(dropped.iter().map(|(opening, _)| opening.clone()));
-            return Some(owner.command_for(PacketHook::Input, &openings));
-        }
         // An insertion changes the numbers of later rules.
         commands.sort_by_key(|(position, _)| Reverse(*position));
         let commands = commands.into_iter().map(|(_, command)| command);
         Some(Vec::from_iter(commands).join(" && "))
     }
 
-    /// Returns the input chain of an owner that drops a packet of any sender, and the rule that does it unless the policy does.
+    /// Returns the table and the input chain of an owner that drops a packet of any sender, and the rule that does it unless the policy does.
     fn rule_for_all(
         &self,
         owner: &FirewallOwner,
         packet: &IncomingPacket,
-    ) -> Option<(&str, Option<RulePlace<'_>>)> {
+    ) -> Option<(&RuleTable, &str, Option<RulePlace<'_>>)> {
         let of_any = IncomingPacket {
             source: None,
             ..packet.clone()
         };
         let mut dropping = self.dropping_chains(&of_any).into_iter();
         let (table, chain, _) = dropping.find(|(.., found)| found == owner)?;
-        Some((chain, table.last_rule(chain, (&of_any).into(), 0)))
+        Some((table, chain, table.last_rule(chain, (&of_any).into(), 0)))
     }
 }
 
@@ -126,6 +141,31 @@ impl RuleTable {
             }
         }
         false
+    }
+
+    /// Returns whether a later rule of a chain drops such packets of some senders, by itself or in a chain that it calls.
+    fn has_later_ban(&self, (chain, position): RulePlace<'_>, packet: &IncomingPacket) -> bool {
+        let of_any = IncomingPacket {
+            source: None,
+            ..packet.clone()
+        };
+        let applies = |rule: &&FirewallRule| rule.matches((&of_any).into()) != Some(false);
+        let rules_of = |chain: &str| self.chains.get(chain).into_iter().flatten().filter(applies);
+        let later = rules_of(chain)
+            .skip_while(|rule| rule.position != position)
+            .skip(1);
+        let mut with_called = later.flat_map(|rule| {
+            rule.action
+                .target()
+                .into_iter()
+                .flat_map(rules_of)
+                .chain([rule])
+        });
+        with_called.any(|rule| {
+            let mut conditions = rule.conditions.iter();
+            matches!(rule.action, RuleAction::Drop)
+                && conditions.any(|condition| condition.field == PacketField::Source)
+        })
     }
 
     /// Returns the rule at which the way of a dropped packet certainly ends. A chain that other rules use too is not entered.

@@ -102,6 +102,13 @@ fn sender_is_counted_only_on_the_way_of_its_packet() {
             "-A INPUT -j own\n-A own -m hashlimit --hashlimit-name a -j DROP".to_owned(),
             true,
         ),
+        (
+            format!(
+                "*raw\n:PREROUTING ACCEPT [0:0]\n{}",
+                limit.replace("INPUT", "PREROUTING")
+            ),
+            true,
+        ),
         ("-A INPUT -j SET --add-set seen src".to_owned(), true),
         ("-A INPUT -m limit --limit 3/min -j LOG".to_owned(), false),
     ] {
@@ -110,6 +117,29 @@ fn sender_is_counted_only_on_the_way_of_its_packet() {
             is_counted,
             "{rules}"
         );
+    }
+}
+
+#[test]
+fn set_that_only_keeps_statistics_limits_no_sender() {
+    let sender = json!({"payload": {"protocol": "ip", "field": "saddr"}});
+    let update = json!({"set": {"op": "update", "elem": sender, "set": "@seen"}});
+    let lookup = json!({"match": {"op": "==", "left": sender, "right": "@seen"}});
+    for (first, second, is_counted) in [
+        (json!([update]), json!([]), false),
+        (json!([update, {"drop": null}]), json!([]), true),
+        (json!([update]), json!([lookup, {"drop": null}]), true),
+    ] {
+        let listed = json!({"nftables": [
+            {"chain": {"family": "inet", "table": "t", "name": "early", "hook": "prerouting"}},
+            {"rule": {"family": "inet", "table": "t", "chain": "early", "expr": first}},
+            {"rule": {"family": "inet", "table": "t", "chain": "early", "expr": second}},
+        ]});
+        let mut firewall = Firewall::default();
+
+        firewall.add_nftables(&listed.to_string()).unwrap();
+
+        assert_eq!(firewall.counts_sender(&packet()), is_counted, "{listed}");
     }
 }
 
@@ -128,19 +158,42 @@ fn opening_for_all_senders_follows_the_bans() {
             "-I own 2",
         ),
     ] {
-        let (firewall, packet) = (iptables(&rules), packet());
-        let opening = Opening {
-            port: packet.port,
-            peers: Vec::new(),
-            is_reply: false,
-        };
-
-        let command =
-            firewall.opening_command(&firewall.dropping(&packet)[0], &[(opening, &packet)]);
+        let command = opening_for_all(&rules);
 
         let expected = format!("iptables -t filter {place} -p udp --dport 4789 -j ACCEPT");
         assert_eq!(command, Some(expected), "{rules}");
     }
+}
+
+#[test]
+fn no_opening_precedes_a_ban_or_follows_a_trap() {
+    let closed = "-A INPUT -p udp --dport 4789 -j DROP";
+    for rules in [
+        format!("{closed}\n-A INPUT -s 198.51.100.1 -j DROP"),
+        format!("{closed}\n-A INPUT -j own\n-A own -s 198.51.100.1 -j REJECT"),
+        "-A INPUT -j SET --add-set banned src".to_owned(),
+    ] {
+        assert_eq!(opening_for_all(&rules), None, "{rules}");
+    }
+}
+
+#[test]
+fn ufw_owns_only_the_packets_that_reach_its_rules() {
+    for (chain, is_ufw) in [("ufw-before-input", false), ("ufw-user-input", true)] {
+        let firewall = iptables(&format!(":{chain} - [0:0]\n-A INPUT -j {chain}"));
+
+        assert_eq!(firewall.dropping(&packet()) == [FirewallOwner::Ufw], is_ufw);
+    }
+}
+
+#[test]
+fn firewalld_keeps_its_runtime_rules() {
+    let command = FirewallOwner::Firewalld { zone: None }.command([packet().port].into_iter());
+
+    assert_eq!(
+        command,
+        "firewall-cmd --add-port=4789/udp && firewall-cmd --permanent --add-port=4789/udp"
+    );
 }
 
 #[test]
@@ -177,6 +230,17 @@ proptest! {
 
         prop_assert!(firewall.dropping(&packet()).len() <= 1);
     }
+}
+
+fn opening_for_all(rules: &str) -> Option<String> {
+    let firewall = iptables(rules);
+    let packet = packet();
+    let opening = Opening {
+        port: packet.port,
+        peers: Vec::new(),
+        is_reply: false,
+    };
+    firewall.opening_command(&firewall.dropping(&packet)[0], &[(opening, &packet)])
 }
 
 fn iptables(rules: &str) -> Firewall {

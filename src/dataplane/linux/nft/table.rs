@@ -212,21 +212,8 @@ impl Table {
         Ok(listener)
     }
 
-    /// Returns the names of the tables and chains for incoming packets, of one family in the whole namespace.
-    pub(in crate::linux) async fn input_chains(
-        &self,
-        family: TableFamily,
-    ) -> io::Result<Vec<(String, String)>> {
-        self.chains_at(libc::NF_INET_LOCAL_IN, family).await
-    }
-
-    /// The same for outgoing packets.
-    #[doc(hidden)]
-    pub async fn output_chains(&self, family: TableFamily) -> io::Result<Vec<(String, String)>> {
-        self.chains_at(libc::NF_INET_LOCAL_OUT, family).await
-    }
-
-    async fn chains_at(
+    /// Returns the names of the tables and chains at a hook, of one family in the whole namespace.
+    pub(in crate::linux) async fn chains_at(
         &self,
         hook_number: i32,
         family: TableFamily,

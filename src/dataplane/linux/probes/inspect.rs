@@ -39,8 +39,8 @@ use crate::{
 };
 
 const LOOPBACK: &str = "lo";
-/// The tables of iptables with the chain `INPUT`.
-const IPTABLES_TABLES: [&str; 4] = ["filter", "mangle", "nat", "security"];
+/// The tables of iptables.
+const IPTABLES_TABLES: [&str; 5] = ["filter", "mangle", "nat", "raw", "security"];
 /// The states of a socket in which it can still send: `ESTABLISHED`, `SYN_RECV`, `FIN_WAIT1` and `CLOSE_WAIT`.
 const OPEN_STATES: [&str; 4] = ["01", "03", "04", "08"];
 /// The files of the calling thread's network namespace.
@@ -168,18 +168,46 @@ impl Inspector {
     /// Returns an item for each chain of another program in nftables that incoming packets of these families pass: the family if
     /// iptables can list the chain, and otherwise `None`.
     pub async fn input_chains(&self, families: &[Family]) -> io::Result<Vec<Option<Family>>> {
+        self.foreign_chains(nix::libc::NF_INET_LOCAL_IN, "INPUT", families)
+            .await
+    }
+
+    /// The same before the routing.
+    #[doc(hidden)]
+    pub async fn prerouting_chains(&self, families: &[Family]) -> io::Result<Vec<Option<Family>>> {
+        self.foreign_chains(nix::libc::NF_INET_PRE_ROUTING, "PREROUTING", families)
+            .await
+    }
+
+    /// The same for outgoing packets.
+    #[doc(hidden)]
+    pub async fn output_chains(&self, families: &[Family]) -> io::Result<Vec<Option<Family>>> {
+        self.foreign_chains(nix::libc::NF_INET_LOCAL_OUT, "OUTPUT", families)
+            .await
+    }
+
+    /// `builtin` is the chain of iptables at the hook.
+    async fn foreign_chains(
+        &self,
+        hook: i32,
+        builtin: &str,
+        families: &[Family],
+    ) -> io::Result<Vec<Option<Family>>> {
         let table = Table::in_namespace(self.namespace.try_clone()?, TableFamily::Inet, "");
         let mut chains = Vec::new();
         for family in families.iter().copied().map(Some).chain([None]) {
-            let listed = table.input_chains(match family {
-                Some(Family::V4) => TableFamily::Ip,
-                Some(Family::V6) => TableFamily::Ip6,
-                None => TableFamily::Inet,
-            });
+            let listed = table.chains_at(
+                hook,
+                match family {
+                    Some(Family::V4) => TableFamily::Ip,
+                    Some(Family::V6) => TableFamily::Ip6,
+                    None => TableFamily::Inet,
+                },
+            );
             let listed = listed.await?.into_iter();
             let foreign = listed.filter(|(table, _)| !table.starts_with("weft"));
             chains.extend(foreign.map(|(table, chain)| {
-                family.filter(|_| chain == "INPUT" && IPTABLES_TABLES.contains(&table.as_str()))
+                family.filter(|_| chain == builtin && IPTABLES_TABLES.contains(&table.as_str()))
             }));
         }
         namespace::close_in_background(table);
