@@ -23,7 +23,7 @@ use super::{
     args::DebugCommand,
     bundle,
     error::CliError,
-    output::{Listing, Output, Tone},
+    output::{Listing, Output, Tone, print_notice},
     status_all::show_silent,
     transitions,
 };
@@ -44,13 +44,12 @@ pub(super) async fn run(
         DebugCommand::Dataplane {
             clean: true,
             docker_networks,
+            keep_used,
             ..
         } => {
             clean(client, output).await?;
             if docker_networks {
-                let host = HostDefaults::here();
-                let config = Config::resolve(Layer::default().with_file(None, &host)?, &host)?;
-                remove_engine_networks(&config).await?;
+                clean_engine(keep_used, output).await?;
             }
             Ok(())
         }
@@ -98,6 +97,25 @@ fn show_verification(result: &Verification) -> String {
         false => listing.render(),
     };
     compared + &show_silent(&result.silent)
+}
+
+/// Removes the networks of a stopped daemon from the Docker engine.
+async fn clean_engine(keeps_used: bool, output: Output) -> Result<(), CliError> {
+    let host = HostDefaults::here();
+    let named = std::env::var_os("WEFT_CONFIG").filter(|path| !path.is_empty());
+    let of_file = Layer::default().with_file(named.as_ref().map(Path::new), &host);
+    // The removal of the package is the last chance to do this.
+    let config = of_file
+        .and_then(|layer| Config::resolve(layer, &host))
+        .or_else(|error| {
+            if !output.is_json() {
+                print_notice(&format!(
+                    "using the default sockets of Docker, because the settings are invalid: {error}"
+                ));
+            }
+            Config::resolve(Layer::default(), &host)
+        })?;
+    Ok(remove_engine_networks(&config, keeps_used).await?)
 }
 
 /// Removes the kernel state that a stopped daemon, or one that now runs without a data plane, has left.

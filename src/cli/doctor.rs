@@ -132,7 +132,7 @@ fn missing_daemon(data: &Path, socket: &Path) -> Option<Finding> {
 /// Adds the command if systemd runs, and has the unit.
 fn with_systemctl(finding: Finding, verb: &str) -> Finding {
     Finding {
-        command: service_unit::is_installed().then(|| format!("systemctl {verb} weft")),
+        command: service_unit::command(verb),
         ..finding
     }
 }

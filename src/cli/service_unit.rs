@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The parts of a remedy that suit only a daemon that is started by hand.
-const OF_COMMAND_LINE: [&str; 4] = ["weft up", "--advertise", "--join", "--token"];
+const OF_COMMAND_LINE: [&str; 5] = ["weft up", "--advertise", "--join", "--replace", "--token"];
 const HINT: &str = "on this host, systemd runs the daemon: use `weft init` for `weft up --init`, put other options into /etc/weft.toml, as in `join = [\"HOST\"]`, and run `systemctl restart weft`";
 
 /// Returns whether systemd runs, and has the unit.
@@ -12,6 +12,18 @@ pub(super) fn is_installed() -> bool {
         .iter()
         .any(|base| Path::new(base).join("systemd/system/weft.service").exists());
     has_unit && Path::new("/run/systemd/system").exists()
+}
+
+/// Returns the command that applies a verb of `systemctl` to the unit, if it is installed.
+pub(super) fn command(verb: &str) -> Option<String> {
+    let target = Path::new("/etc/systemd/system/weft.service").read_link();
+    let is_masked = target.is_ok_and(|target| target == Path::new("/dev/null"));
+    let unmask = if is_masked {
+        "systemctl unmask weft && "
+    } else {
+        ""
+    };
+    is_installed().then(|| format!("{unmask}systemctl {verb} weft"))
 }
 
 /// Adds a line to a text with remedies, which translates options of `weft up` for the service.

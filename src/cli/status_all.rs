@@ -24,7 +24,9 @@ const TUNNELS_MAX: usize = 20;
 pub(super) async fn run(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
     brief_status(client).await?;
     let status = client.cluster_status().await?;
-    output.answer(&status, show)?;
+    output.answer(&status, |status| {
+        super::service_unit::with_hint(show(status))
+    })?;
     let mut findings = status.findings.iter();
     let has_problem = findings.any(|it| it.finding.severity == Severity::Problem);
     match check && (has_problem || !status.silent.is_empty()) {

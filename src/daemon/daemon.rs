@@ -668,7 +668,7 @@ impl Daemon {
         } else if ended == ExitReason::Left {
             last_error::write(
                 self.store.directory(),
-                "this node has left its cluster: `weft init` or `weft up --join` makes it a member again",
+                "this node has left its cluster: `weft init` or `weft up --join` makes it a member again; the setting `join` does so only after you delete the data directory",
             );
         }
         if timeout(STOP_MAX, self.stop_in_order(ended)).await.is_err() {

@@ -146,15 +146,18 @@ pub(super) async fn clear_if_removed(
 }
 
 /// Removes the networks of a stopped daemon from the Docker engine, if it has served one.
-pub async fn remove_engine_networks(config: &Config) -> Result<(), DaemonError> {
-    let Some(sockets) = (config.docker.as_ref()).filter(|it| is_docker_expected(&it.engine)) else {
+pub async fn remove_engine_networks(config: &Config, keeps_used: bool) -> Result<(), DaemonError> {
+    let Some(sockets) =
+        (config.docker.as_ref()).filter(|sockets| is_docker_expected(&sockets.engine))
+    else {
         return Ok(());
     };
     let PluginListener {
         unix_server,
         engine,
     } = PluginListener::open(sockets).await?;
-    let removed = while_serving_releases(unix_server, engine::try_withdraw(&engine)).await;
+    let removed =
+        while_serving_releases(unix_server, engine::try_withdraw(&engine, keeps_used)).await;
     Ok(removed.map_err(anyhow::Error::from)?)
 }
 

@@ -91,7 +91,11 @@ impl LocalMember {
                 founding::write_token_or_clear(store, config.token_file.as_deref(), &token)?;
                 identity
             }
-            None if may_join(config) => join_through(config, store, sockets, progress).await?,
+            None if may_join(config) => {
+                let joined = join_through(config, store, sockets, progress).await;
+                joined
+                    .inspect_err(|error| last_error::write(store.directory(), &error.to_string()))?
+            }
             None => {
                 let error = no_cluster_error(config);
                 if store.left()?.is_none() {
@@ -297,6 +301,9 @@ async fn join_through(
     sockets: &Sockets,
     progress: &StartProgress,
 ) -> Result<NodeIdentity, DaemonError> {
+    if let Some(data_dir) = store.directory() {
+        last_error::clear(data_dir);
+    }
     let token = token(config, progress).await?;
     let (node, key) = newcomer_id(store.directory())?;
     let newcomer = JoiningNode {

@@ -9,7 +9,7 @@ pub(super) const INSTALL: &str = "dpkg --install /share/weft_*.deb";
 /// What the package must leave as it was.
 const STATE: &str = "ip -brief link | grep -o '^[^@ ]*'; ip rule; ip -6 rule; nft --stateless list ruleset | sort
     docker network ls --format '{{.Name}} {{.Driver}}'; pgrep weft || true
-    find /run /var/lib /etc -name '*weft*' ! -path '/var/lib/docker/*'; systemctl is-system-running";
+    find /run /var/lib /usr/lib /etc -name '*weft*' ! -path '/var/lib/docker/*'; systemctl is-system-running";
 const START_CONTAINERS: &str =
     "mkdir -p box/bin; cp /bin/busybox box/bin; chroot box /bin/busybox --install /bin
     echo hello >box/index.html; tar -C box -c . | docker import - box
@@ -44,7 +44,16 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
 
     upgrade(&host).await?;
 
-    host.shell("dpkg --purge weft", &[]).await?;
+    host.shell(
+        &format!("dpkg --remove weft; {INSTALL}; docker restart web"),
+        &[],
+    )
+    .await?;
+    host.until(REQUEST).await?;
+
+    // Invalid settings do not stop the removal.
+    host.shell("echo 'typo = 1' >>/etc/weft.toml; dpkg --purge weft", &[])
+        .await?;
     host.shell("docker rm --force web other", &[]).await?;
     let after = host.shell(STATE, &[]).await?;
     let states = [("BEFORE", &*before), ("AFTER", &*after)];
@@ -78,7 +87,11 @@ async fn start_without_a_cluster(host: &SystemdHost) -> anyhow::Result<()> {
         advice.contains("`weft init`") && advice.contains("systemctl restart weft"),
         "{advice}"
     );
-    host.shell("weft init; systemctl restart weft", &[]).await?;
+    let refused = r#"echo 'token = "wrong"' >>/etc/weft.toml; systemctl restart weft || true
+        weft doctor | grep 'has ended.*token' | grep -v 'does not belong'; sed -i '$d' /etc/weft.toml"#;
+    host.shell(refused, &[]).await?;
+    let masked = "weft init; systemctl mask weft; weft doctor | sed -n 's/^ *fix: //p' | grep systemctl | sh -e";
+    host.shell(masked, &[]).await?;
     host.until("weft status --check").await?;
     let log = host
         .shell(
@@ -94,8 +107,19 @@ async fn start_without_a_cluster(host: &SystemdHost) -> anyhow::Result<()> {
 }
 
 async fn leave(host: &SystemdHost) -> anyhow::Result<()> {
-    host.shell("weft leave --force; systemctl restart docker", &[])
+    host.shell("weft network create first", &[]).await?;
+    host.until("docker network inspect first").await?;
+    host.shell("docker network create docker_gwbridge", &[])
         .await?;
+
+    host.shell("weft leave --force", &[]).await?;
+    host.until("! systemctl is-active weft").await?;
+    // The operator's own bridge has stayed.
+    host.shell(
+        "systemctl restart docker; docker network rm docker_gwbridge",
+        &[],
+    )
+    .await?;
 
     host.until("systemctl status weft | grep 'has left its cluster'")
         .await?;

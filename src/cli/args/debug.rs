@@ -29,6 +29,9 @@ Examples:
         /// With --clean, also disconnect the containers of Docker, and remove Weft's networks from it
         #[arg(long, requires = "clean")]
         docker_networks: bool,
+        /// With --docker-networks, keep those with running containers; exit 1 if there are any
+        #[arg(long, requires = "docker_networks")]
+        keep_used: bool,
     },
     /// Compare the replicas and the kernels of all nodes; exit 1 if they differ, 6 if a member does not answer
     #[command(after_help = "\

@@ -17,6 +17,14 @@ use super::{
     uplinks::ipv6_bridge_name,
 };
 
+/// The options that the engine gives its gateway bridge.
+const AUTOMATIC_OPTIONS: [&str; 5] = [
+    "bridge.enable_icc",
+    "bridge.enable_ip_masquerade",
+    "bridge.name",
+    "enable_ipv4",
+    "enable_ipv6",
+];
 /// Maximum total time. The engine calls the plugin for each container.
 const WITHDRAW_MAX: Duration = Duration::from_secs(8);
 
@@ -36,11 +44,13 @@ pub enum WithdrawError {
     NotRunning,
     #[error("cannot remove Weft's networks from the Docker engine: {0}")]
     Failed(String),
+    #[error("the Docker engine keeps Weft's networks with running containers: {}", .0.join(", "))]
+    Used(Vec<String>),
 }
 
 /// Disconnects all containers from Weft's networks and removes these networks from the engine. The plugin socket must be served.
 pub async fn withdraw(config: &EngineConfig) {
-    match timeout(WITHDRAW_MAX, try_withdraw(config)).await {
+    match timeout(WITHDRAW_MAX, try_withdraw(config, false)).await {
         Ok(Ok(()) | Err(WithdrawError::NotRunning)) => {}
         Ok(Err(error)) => tracing::warn!("{error}; remove them with docker network rm"),
         Err(_late) => {
@@ -51,26 +61,38 @@ pub async fn withdraw(config: &EngineConfig) {
     }
 }
 
-/// As [`withdraw`], with its result and without a total time limit.
+/// As [`withdraw`], with its result and without a total time limit. With `keeps_used`, it disconnects no container, so that a later
+/// start of the daemon undoes everything.
 #[doc(hidden)]
-pub async fn try_withdraw(config: &EngineConfig) -> Result<(), WithdrawError> {
+pub async fn try_withdraw(config: &EngineConfig, keeps_used: bool) -> Result<(), WithdrawError> {
     if !EngineProcess::new(&config.socket).is_accepting() {
         return Err(WithdrawError::NotRunning);
     }
     let client = Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX);
-    let withdrawn = withdraw_with(&client, &config.driver).await;
-    withdrawn.map_err(|error| {
+    let withdrawn = withdraw_with(&client, &config.driver, keeps_used).await;
+    let used = withdrawn.map_err(|error| {
         if matches!(&error, ReconcileError::Call(error) if error.is_gone()) {
             WithdrawError::NotRunning
         } else {
             WithdrawError::Failed(error.to_string())
         }
-    })
+    })?;
+    if used.is_empty() {
+        Ok(())
+    } else {
+        Err(WithdrawError::Used(used))
+    }
 }
 
-async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileError> {
+/// Returns the names of the networks that it has kept.
+async fn withdraw_with(
+    client: &Client,
+    driver: &str,
+    keeps_used: bool,
+) -> Result<Vec<String>, ReconcileError> {
+    let mut used = Vec::new();
     if client.get::<EngineVersion>("/version").await?.is_podman() {
-        return Ok(());
+        return Ok(used);
     }
     let listed: Vec<EngineNetwork> = client.get("/networks").await?;
     let ours = listed
@@ -79,6 +101,10 @@ async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileErr
     for network in ours.clone() {
         let path = format!("/networks/{}", network.id);
         let detail: EngineNetwork = client.get(&path).await?;
+        if keeps_used && !detail.containers.is_empty() {
+            used.push(network.name.clone());
+            continue;
+        }
         let disconnected = detail.containers.iter().map(|(container, endpoint)| {
             let (client, path) = (client, format!("{path}/disconnect"));
             // A container that is starting is listed without its id, but with its name.
@@ -103,14 +129,25 @@ async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileErr
             "network removed from the Docker engine: this node has left the cluster"
         );
     }
-    // The engine creates this bridge for the first container of Weft. An older one belongs to a swarm or to the operator.
-    let first = ours.map(|network| &network.created).min();
+    // The engine creates this bridge for the first container of Weft.
     let gateway = listed.iter().find(|network| network.name == GATEWAY_BRIDGE);
-    if let Some((gateway, first)) = gateway.zip(first)
-        && gateway.created > *first
+    if let Some(gateway) = gateway
+        && ours.count() > 0
+        && is_automatic(&client.get(&format!("/networks/{}", gateway.id)).await?)
         && let Err(error) = client.delete(&format!("/networks/{}", gateway.id)).await
     {
         tracing::debug!(%error, "cannot remove {GATEWAY_BRIDGE}, probably because other networks use it");
     }
-    Ok(())
+    Ok(used)
+}
+
+/// Returns whether the engine has created this gateway bridge by itself, and can do so again. One of the operator has settings to keep.
+fn is_automatic(network: &Value) -> bool {
+    let mut options = network["Options"].as_object().into_iter().flatten();
+    // `docker network create` sends an empty object.
+    network["IPAM"]["Options"].is_null()
+        && options.all(|(key, _)| {
+            let name = key.strip_prefix("com.docker.network.");
+            name.is_some_and(|name| AUTOMATIC_OPTIONS.contains(&name))
+        })
 }
