@@ -139,7 +139,7 @@ async fn limits_before_the_routing_and_in_containers_get_no_probes() -> anyhow::
     weft(&cluster[0], "service create app web --publish 8080:80").await?;
     let host = cluster.host(0)?.path();
     shell(&host, &rate_limit("prerouting", 8080))?;
-    shell(server.sandbox.path(), &rate_limit("input", 80))?;
+    shell(&server.sandbox.path(), &rate_limit("input", 80))?;
 
     let listed = [
         "8080/tcp: the firewall limits the rate",
@@ -147,7 +147,7 @@ async fn limits_before_the_routing_and_in_containers_get_no_probes() -> anyhow::
     ];
     until_printed(&cluster[1], CHECK, 0, &listed).await?;
 
-    for namespace in [&*host, server.sandbox.path()] {
+    for namespace in [&host, &server.sandbox.path()] {
         let counted = shell(namespace, "nft list set inet own seen")?;
         ensure!(!counted.contains("elements"), "{counted}");
     }
