@@ -72,6 +72,12 @@ pub(super) enum PathInput {
     LonelyCheck,
 }
 
+impl PathInput {
+    pub(super) fn is_call(&self) -> bool {
+        matches!(self, Self::Call { .. } | Self::CallResult(..))
+    }
+}
+
 #[derive(Debug)]
 enum ConnectionPurpose {
     Stream(StreamCall),
@@ -144,6 +150,9 @@ impl<O: Observer> Simulation<O> {
         let version = node.paths().version();
         if nat.applied[at].replace(version) != Some(version) {
             let changed = nat.underlay.kernels[at].apply(node.paths().plan());
+            if !changed.is_empty() {
+                self.charge_change(at);
+            }
             self.send_keep_alives(at, changed);
         }
         while let Some(sent) = node.poll_port_transmit() {

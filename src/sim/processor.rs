@@ -24,7 +24,7 @@ pub struct ProcessorCosts {
     pub message: Duration,
     /// A request or a reply on a stream.
     pub stream: Duration,
-    /// The work of the drivers for a change of a member or of entries.
+    /// The work of the drivers for a change of a member, of entries or of a tunnel.
     pub change: Duration,
 }
 
@@ -189,7 +189,8 @@ impl<O: Observer> Simulation<O> {
             && let Some(processor) = &mut self.processor
             && let Some(input) = processor.work[at].inputs.pop_front()
         {
-            let is_stream = matches!(input, SimEvent::Request { .. } | SimEvent::Reply { .. });
+            let is_stream = matches!(input, SimEvent::Request { .. } | SimEvent::Reply { .. })
+                || matches!(&input, SimEvent::Path { input, .. } if input.is_call());
             used += if is_stream {
                 costs.stream
             } else {

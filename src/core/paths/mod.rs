@@ -19,6 +19,7 @@
 //! **Invariant:** only an answer replaces a path. Silence never does, because the kernel carries packets while a daemon is away.
 
 mod addresses;
+mod answer_timeout;
 mod calls;
 mod discovery;
 mod greetings;
@@ -675,7 +676,7 @@ impl Paths {
             is_behind_nat: self.is_behind_nat,
             member,
             listed: &self.listed,
-            is_overloaded: members.slowdown() > 1,
+            slowdown: members.slowdown(),
             relays: &self.relays,
             new_port: &mut new_port,
         });

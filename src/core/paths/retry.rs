@@ -32,7 +32,10 @@ impl RetryTimer {
                 self.since = now;
             }
             self.count = self.count.saturating_add(1);
-            self.next = now + (self.waited(now) / SHARE_OF_WAIT).clamp(shortest, longest);
+            self.next = now
+                + (self.waited(now) / SHARE_OF_WAIT)
+                    .max(shortest)
+                    .min(longest);
         }
         is_due
     }

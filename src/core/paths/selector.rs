@@ -17,15 +17,17 @@ use std::{
     time::Duration,
 };
 
-use super::{PathMessage, PathVia, Redirect, is_public, pair::PairAction, retry::RetryTimer};
+use super::{
+    PathMessage, PathVia, Redirect, answer_timeout::TIMEOUT_MIN, is_public, pair::PairAction,
+    retry::RetryTimer,
+};
 use crate::model::{Instant, NodeId};
 
 /// Interval of the probes of a working path. It is shorter than the 30 s for which many NATs keep a mapping.
 const PROBE_EVERY: Duration = Duration::from_secs(20);
 /// A node that receives a probe delays its own by this much more, so that only one of them probes.
 const TURN: Duration = Duration::from_secs(2);
-/// Limits of the delay until a probe is repeated, which follows the round-trip time.
-const REPEAT_MIN: Duration = Duration::from_millis(100);
+/// Limit of the delay until a probe is repeated, which follows the last round trip of its path. The timeout of the pair can be longer.
 const REPEAT_MAX: Duration = Duration::from_millis(600);
 /// Number of probes without an answer at which a path has failed, and at which a punched one is given up.
 const FAILED_AT: u32 = 3;
@@ -56,6 +58,7 @@ struct PathCandidate {
     observed: Option<SocketAddr>,
     next_bind: Instant,
     probes: RetryTimer,
+    probed_at: Option<Instant>,
     repeat_after: Duration,
     answered_at: Option<Instant>,
 }
@@ -68,7 +71,8 @@ impl PathCandidate {
             observed: None,
             next_bind: now,
             probes: RetryTimer::new(now),
-            repeat_after: REPEAT_MIN,
+            probed_at: None,
+            repeat_after: TIMEOUT_MIN,
             answered_at: None,
         }
     }
@@ -192,6 +196,12 @@ impl PathSelector {
         working?.answered_at
     }
 
+    /// Returns when the newest probe was sent on a path.
+    pub(super) fn probed_at(&self, address: SocketAddr) -> Option<Instant> {
+        let mut paths = self.candidates.iter();
+        paths.find(|path| path.address == address)?.probed_at
+    }
+
     pub(super) fn relays(&self) -> BTreeSet<NodeId> {
         BTreeSet::from_iter(self.candidates.iter().filter_map(|path| path.relay))
     }
@@ -302,11 +312,11 @@ impl PathSelector {
         let was_working = path.is_working();
         if path.probes.count() > 0 {
             let waited = path.probes.waited(now);
-            path.repeat_after = (waited + waited / 2).clamp(REPEAT_MIN, REPEAT_MAX);
+            path.repeat_after = (waited + waited / 2).clamp(TIMEOUT_MIN, REPEAT_MAX);
         }
         path.answered_at = Some(now);
         // After a failure, the time until the answer is no round-trip time. Another probe measures it.
-        let is_measured = path.probes.count() <= 1 || path.repeat_after == REPEAT_MIN;
+        let is_measured = path.probes.count() <= 1 || path.repeat_after == TIMEOUT_MIN;
         let delay = if is_measured {
             PROBE_EVERY
         } else {
@@ -334,10 +344,10 @@ impl PathSelector {
         }
     }
 
-    /// Selects a path, and returns the messages to send.
-    pub(super) fn update(&mut self, now: Instant) -> Vec<PairAction> {
+    /// Selects a path, and returns the messages to send. No probe is repeated within `timeout`.
+    pub(super) fn update(&mut self, now: Instant, timeout: Duration) -> Vec<PairAction> {
         self.open(now);
-        self.send_probes(now);
+        self.send_probes(now, timeout);
         self.select(now);
         self.uses_both_families |= self.answered_at().is_none()
             && self.candidates.iter().any(PathCandidate::is_bound_in_vain);
@@ -359,7 +369,7 @@ impl PathSelector {
             .min()
     }
 
-    fn send_probes(&mut self, now: Instant) {
+    fn send_probes(&mut self, now: Instant, timeout: Duration) {
         let is_lost = |path: &PathCandidate| path.probes.count() == 1 && path.probes.next() <= now;
         let is_urgent = self.selected().is_some_and(|selected| {
             is_lost(selected) || (2..=FAILED_AT).contains(&selected.probes.count())
@@ -369,7 +379,9 @@ impl PathSelector {
         }
         for path in &mut self.candidates {
             let via = PathVia::Port(self.port, path.address, None);
-            let is_due = path.probes.poll(now, path.repeat_after, PROBE_EVERY);
+            let is_due = path
+                .probes
+                .poll(now, path.repeat_after.max(timeout), PROBE_EVERY);
             let needs_bind = is_due && (path.probes.count() > 1 || path.observed.is_none());
             if let Some(relay) = path.relay.filter(|_| needs_bind || path.next_bind <= now) {
                 path.next_bind = now + BIND_EVERY;
@@ -377,6 +389,7 @@ impl PathSelector {
                 self.actions.push(PairAction::Send(relay, via, bind));
             }
             if is_due {
+                path.probed_at = Some(now);
                 let probe = PathMessage::Probe {
                     is_relayed: path.relay.is_some(),
                     is_urgent,

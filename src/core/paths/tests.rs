@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::{
+    answer_timeout::TIMEOUT_MIN,
     message::{CallMessage, Greeting, Offer, SignedCard},
     selector::PathSelector,
     *,
@@ -110,7 +111,7 @@ fn relayed_pair_keeps_its_family_while_the_tunnel_works() {
     for _ in 0..10 {
         selector.handle_failed_handshake();
         selector.handle_pong();
-        selector.update(at(0));
+        selector.update(at(0), TIMEOUT_MIN);
     }
 
     assert_eq!(selector.redirect().unwrap().path, RELAY_V6);
@@ -123,7 +124,7 @@ fn nodes_in_different_families_meet_in_one() {
 
     for node in &mut nodes {
         (0..3).for_each(|_| node.handle_failed_handshake());
-        node.update(at(0));
+        node.update(at(0), TIMEOUT_MIN);
     }
 
     let selected = nodes.map(|node| node.redirect().unwrap().path);
@@ -135,7 +136,7 @@ fn node_follows_a_member_that_stays_in_ipv6() {
     let mut selector = with_both_families([address(OTHER), RELAY_V6]);
 
     (0..6).for_each(|_| selector.handle_failed_handshake());
-    selector.update(at(0));
+    selector.update(at(0), TIMEOUT_MIN);
 
     assert_eq!(selector.redirect().unwrap().path, RELAY_V6);
 }
@@ -146,14 +147,14 @@ fn node_with_a_punched_path_in_each_family_keeps_the_other_one() {
     let mut selector = with_both_families([RELAY_V6, address(OTHER)]);
     for source in punched {
         selector.handle_probe(at(0), source, false, false);
-        selector.update(at(0));
+        selector.update(at(0), TIMEOUT_MIN);
         selector.handle_answer(at(0), source);
-        selector.update(at(0));
+        selector.update(at(0), TIMEOUT_MIN);
     }
     assert_eq!(selector.redirect().unwrap().path, punched[0]);
 
     (0..3).for_each(|_| selector.handle_failed_handshake());
-    selector.update(at(0));
+    selector.update(at(0), TIMEOUT_MIN);
 
     assert_eq!(selector.redirect().unwrap().path, punched[1]);
 }
@@ -311,10 +312,10 @@ fn settings(relays: bool) -> PathSettings {
 fn with_both_families(answers: [SocketAddr; 2]) -> PathSelector {
     let mut selector = PathSelector::new(at(0), ONE, 61_000);
     selector.set_relays(at(0), &[(STRANGER, RELAY_V6), (OTHER, address(OTHER))]);
-    selector.update(at(0));
+    selector.update(at(0), TIMEOUT_MIN);
     for source in answers {
         selector.handle_answer(at(0), source);
-        selector.update(at(0));
+        selector.update(at(0), TIMEOUT_MIN);
     }
     selector
 }

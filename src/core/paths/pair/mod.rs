@@ -14,8 +14,13 @@ use std::{
 
 use self::evidence::NatEvidence;
 use super::{
-    NodeCard, PairRoute, PathMessage, PathVia, TunnelPlan, calls::PairCalls, history::PairHistory,
-    message::Greeting, retry::RetryTimer, selector::PathSelector,
+    NodeCard, PairRoute, PathMessage, PathVia, TunnelPlan,
+    answer_timeout::{AnswerTimeout, TIMEOUT_MIN},
+    calls::PairCalls,
+    history::PairHistory,
+    message::Greeting,
+    retry::RetryTimer,
+    selector::PathSelector,
 };
 use crate::{
     membership::{MemberStatus, SwimMember},
@@ -29,18 +34,18 @@ const DOUBT_FOR: Duration = Duration::from_secs(3);
 const GRACE: Duration = Duration::from_millis(250);
 /// For how long a message of the member counts.
 const RECENT: Duration = Duration::from_secs(15);
-/// The first intervals of pings, offers and calls, and their limit.
-const PING_EVERY: Duration = Duration::from_millis(100);
-const OFFER_EVERY: Duration = Duration::from_millis(300);
+/// The first interval of pings is the [`AnswerTimeout`]. That of offers and of handshakes is this many timeouts.
+const TIMEOUTS_PER_EXCHANGE: u32 = 3;
+/// The first interval of calls, and the limit of all intervals.
 const CALL_EVERY: Duration = Duration::from_secs(1);
 const REPEAT_MAX: Duration = Duration::from_secs(10);
 /// Number of pings without an answer at which a check begins.
 const FAILED_AT: u32 = 4;
-/// Limits of the time for a handshake. WireGuard itself repeats it only after 5 s.
-const HANDSHAKE_MIN: Duration = Duration::from_millis(300);
+/// Limit of the time for a handshake. WireGuard itself repeats it only after 5 s.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// Minimum time for a route before another one is used.
+/// Minimum time for a route before another one is used, and the minimum number of timeouts.
 const ROUTE_WITHIN: Duration = Duration::from_secs(2);
+const TIMEOUTS_PER_ROUTE: u32 = 8;
 /// Limits of the interval at which a pair with a working tunnel calls again, because it may have become direct.
 const RECHECK_MIN: Duration = Duration::from_secs(2);
 const RECHECK_MAX: Duration = Duration::from_secs(30);
@@ -56,7 +61,8 @@ pub(super) struct PairContext<'a> {
     pub(super) member: Option<&'a SwimMember>,
     /// The public addresses that the members list.
     pub(super) listed: &'a BTreeMap<NodeId, Vec<SocketAddr>>,
-    pub(super) is_overloaded: bool,
+    /// See [`Membership::slowdown`](crate::membership::Membership::slowdown).
+    pub(super) slowdown: u32,
     pub(super) relays: &'a BTreeMap<NodeId, SocketAddr>,
     pub(super) new_port: &'a mut dyn FnMut() -> u16,
 }
@@ -116,13 +122,19 @@ pub(super) struct PairState {
     /// `None` for a direct pair.
     route: Option<PairRoute>,
     route_since: Instant,
-    /// Whether the pair has dialed since the member's start. It then keeps a working port.
-    has_dialed: bool,
+    /// Whether a dialed tunnel has failed since the member's start, although the calls succeeded. The pair then keeps a working port.
+    is_dial_blocked: bool,
+    /// Since when the calls allow a route without a port.
+    callable_since: Option<Instant>,
     selector: Option<PathSelector>,
     is_used: bool,
     /// Whether streams use a tunnel that loses the datagrams of gossip. A member may need a stream to fetch their keys.
     is_forced: bool,
     pings: Option<RetryTimer>,
+    pinged_at: Option<Instant>,
+    answers: AnswerTimeout,
+    /// The overload of this node at the last update.
+    slowdown: u32,
     round: u32,
     next_round: Option<Instant>,
     actions: Vec<PairAction>,
@@ -147,11 +159,15 @@ impl PairState {
             offered: Vec::new(),
             route: None,
             route_since: Instant::default(),
-            has_dialed: false,
+            is_dial_blocked: false,
+            callable_since: None,
             selector: None,
             is_used: false,
             is_forced: false,
             pings: None,
+            pinged_at: None,
+            answers: AnswerTimeout::default(),
+            slowdown: 1,
             round: 0,
             next_round: None,
             actions: Vec::new(),
@@ -226,7 +242,7 @@ impl PairState {
     /// Begins a check because the member has begun one. An immediate offer would make it begin another.
     fn join_check(&mut self, now: Instant) {
         self.received_at = Some(now);
-        self.begin_check(now, now + OFFER_EVERY);
+        self.begin_check(now, now + self.exchange_time(now));
     }
 
     fn begin_check(&mut self, now: Instant, first_offer: Instant) -> &mut PairCheck {
@@ -273,7 +289,7 @@ impl PairState {
         self.calls.forget();
         self.is_checked = false;
         self.is_unsupported = false;
-        self.has_dialed = false;
+        self.is_dial_blocked = false;
         self.nat.is_advertised_routed = false;
         self.requested_at = None;
     }
@@ -404,13 +420,16 @@ impl PairState {
         self.actions.push(PairAction::Send(self.node, via, pong));
         // Not after the first ping: its answer is on the way.
         if let Some(pings) = self.pings.as_mut().filter(|pings| pings.count() > 1)
-            && pings.next() > now + PING_EVERY / 2
+            && pings.next() > now + TIMEOUT_MIN / 2
         {
             pings.hurry(now);
         }
     }
 
     pub(super) fn handle_pong(&mut self, now: Instant) {
+        if let Some(sent_at) = self.pinged_at {
+            self.answers.record_answer(now, sent_at);
+        }
         let Some(pings) = self.pings.take() else {
             return;
         };
@@ -458,6 +477,9 @@ impl PairState {
                 is_urgent,
             } => selector.handle_probe(now, source, is_relayed, is_urgent),
             PathMessage::Answer => {
+                if let Some(sent_at) = selector.probed_at(source) {
+                    self.answers.record_answer(now, sent_at);
+                }
                 if selector.handle_answer(now, source) && self.pings.is_some() {
                     self.pings = Some(RetryTimer::new(now));
                 }
@@ -486,10 +508,11 @@ impl PairState {
     pub(super) fn update(&mut self, context: &mut PairContext<'_>) -> Vec<PairAction> {
         let now = context.now;
         self.nat.is_own_behind_nat = context.is_behind_nat;
+        self.slowdown = context.slowdown;
         let state = context.member.map(|member| member.state);
         if self.doubt.take_if(|at| *at <= now).is_some()
             && state == Some(MemberStatus::Alive)
-            && !context.is_overloaded
+            && context.slowdown == 1
         {
             self.check(now);
         }
@@ -542,6 +565,7 @@ impl PairState {
         if is_needed && !relays.is_empty() && self.selector.is_none() {
             self.selector = Some(PathSelector::new(now, self.node, (context.new_port)()));
         }
+        let timeout = self.timeout(now);
         if let Some(selector) = &mut self.selector {
             if selector.uses_both_families() {
                 for (relay, address) in relays.clone() {
@@ -550,7 +574,7 @@ impl PairState {
                 }
             }
             selector.set_relays(now, &relays);
-            self.actions.extend(selector.update(now));
+            self.actions.extend(selector.update(now, timeout));
         }
     }
 
@@ -571,11 +595,19 @@ impl PairState {
         let answered = self.selector.as_ref().and_then(PathSelector::answered_at);
         let port = answered.map(|_| PairRoute::Port);
         let called = self.callers_route(now);
+        self.callable_since = called.map(|_| self.callable_since.unwrap_or(now));
         let route = match self.route {
             None => called.or(port),
-            Some(PairRoute::Port) => called.filter(|_| !self.has_dialed || self.is_overdue(now)),
+            Some(PairRoute::Port) => {
+                called.filter(|_| !self.is_dial_blocked || self.is_overdue(now))
+            }
             Some(PairRoute::Dial(_) | PairRoute::Listen) => {
-                port.filter(|_| self.is_overdue(now)).or(called)
+                // At the end of an outage, the port may answer before the handshake of the dialed tunnel is complete.
+                let is_just_callable =
+                    (self.callable_since).is_some_and(|since| now < since + self.route_time(now));
+                let port = port.filter(|_| self.is_overdue(now) && !is_just_callable);
+                self.is_dial_blocked |= port.is_some() && called.is_some();
+                port.or(called)
             }
         };
         if let Some(route) = route.filter(|route| Some(*route) != self.route) {
@@ -595,7 +627,6 @@ impl PairState {
         tracing::debug!(node = %self.node, ?route, "route of the tunnel changed");
         self.route = Some(route);
         self.route_since = now;
-        self.has_dialed |= route != PairRoute::Port;
         self.is_checked = false;
         self.pings = Some(RetryTimer::new(now));
         self.next_round = None;
@@ -626,14 +657,31 @@ impl PairState {
             return false;
         };
         let before = self.route_since.saturating_duration_since(check.since);
-        self.route_since.max(check.since) + before.max(ROUTE_WITHIN) <= now
+        self.route_since.max(check.since) + before.max(self.route_time(now)) <= now
+    }
+
+    /// Returns the time for an answer.
+    fn timeout(&self, now: Instant) -> Duration {
+        self.answers.get(now, self.slowdown)
+    }
+
+    /// Returns the time for an offer or a handshake, after which it is repeated.
+    fn exchange_time(&self, now: Instant) -> Duration {
+        self.timeout(now) * TIMEOUTS_PER_EXCHANGE
+    }
+
+    /// Returns the time in which a route must work.
+    fn route_time(&self, now: Instant) -> Duration {
+        ROUTE_WITHIN.max(self.timeout(now) * TIMEOUTS_PER_ROUTE)
     }
 
     fn ping(&mut self, now: Instant, own: NodeCard) {
+        let timeout = self.timeout(now);
         let Some((card, pings)) = self.card.zip(self.pings.as_mut()) else {
             return;
         };
-        if pings.poll(now, PING_EVERY, REPEAT_MAX) {
+        if pings.poll(now, timeout, REPEAT_MAX) {
+            self.pinged_at = Some(now);
             let ping = PathMessage::Ping {
                 boot: own.boot,
                 sequence: own.sequence,
@@ -645,7 +693,7 @@ impl PairState {
         if pings.count() >= FAILED_AT {
             self.begin_check(now, now);
         }
-        self.is_forced |= self.has_nat() && waited >= ROUTE_WITHIN;
+        self.is_forced |= self.has_nat() && waited >= self.route_time(now);
         let answered = self.selector.as_ref().and_then(PathSelector::answered_at);
         let can_shake_hands = match self.route {
             Some(PairRoute::Dial(_)) => self.calls.reached(now).is_some(),
@@ -665,7 +713,7 @@ impl PairState {
         }
         // Handshakes that both nodes start at the same moment fail.
         let jitter = mix(own.node.0 ^ u64::from(self.round)) % 100;
-        let delay = (HANDSHAKE_MIN + waited / 2).min(HANDSHAKE_MAX);
+        let delay = (self.exchange_time(now) + waited / 2).min(HANDSHAKE_MAX);
         self.next_round
             .get_or_insert(now + delay + delay * jitter as u32 / 200);
     }
@@ -698,6 +746,7 @@ impl PairState {
 
     fn offer(&mut self, now: Instant) {
         let needs_tunnel = self.needs_tunnel(now);
+        let first_interval = self.exchange_time(now);
         let is_offering = needs_tunnel || self.source.is_some();
         let Some(check) = &mut self.check else {
             return;
@@ -707,7 +756,7 @@ impl PairState {
             check.offers = RetryTimer::new(check.grace.unwrap_or(now + CALL_EVERY));
             return;
         }
-        if !check.offers.poll(now, OFFER_EVERY, REPEAT_MAX) {
+        if !check.offers.poll(now, first_interval, REPEAT_MAX) {
             return;
         }
         let outside = self.source.or(self.calls.reached(now));

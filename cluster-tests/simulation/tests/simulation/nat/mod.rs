@@ -2,6 +2,8 @@
 
 #![expect(clippy::print_stderr, reason = "`--nocapture` shows the measurements")]
 
+mod passing_faults;
+
 use std::{ops::Range, time::Duration};
 
 use rand::{SeedableRng, rngs::StdRng};
