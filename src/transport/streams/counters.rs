@@ -25,7 +25,7 @@ pub enum CloseReason {
     TooManyConnections,
     /// The limit of connections without a client certificate was reached.
     TooManyAnonymous,
-    /// The handshake failed: no TLS 1.3, or the caller closed the connection.
+    /// The handshake failed: no TLS 1.3, or the caller closed the connection or expected another node.
     Handshake,
     /// The caller's certificate does not contain the name of a node, or is not a node certificate.
     Certificate,

@@ -62,7 +62,7 @@ async fn rejected_certificate_is_reported_on_both_sides_in_one_line() {
             caller: ours.credentials(5),
             asked_for: 3,
             caller_reads: "belongs to another node now: the address of the called node is out of date",
-            called_counts: CloseReason::RefusedByCaller,
+            called_counts: CloseReason::Handshake,
         },
     ];
 
@@ -82,7 +82,15 @@ async fn rejected_certificate_is_reported_on_both_sides_in_one_line() {
         let counted = || called.tls.stats().refused;
         until(|| counted().get(&case.called_counts) == Some(&1)).await;
         assert_eq!(counted().len(), 1, "{:?}", counted());
-        let advice = case.called_counts.advice().unwrap();
-        assert_eq!(advice.lines().count(), 1, "{advice}");
+        // The called node has no fault if the caller wanted another one.
+        let lines = case
+            .called_counts
+            .advice()
+            .map(|advice| advice.lines().count());
+        assert_eq!(
+            lines,
+            (asked_for == case.called.node).then_some(1),
+            "{line}"
+        );
     }
 }

@@ -496,6 +496,10 @@ fn close_reason(error: Option<&rustls::Error>) -> CloseReason {
             CloseReason::ForeignCertificate
         }
         Some(rustls::Error::InvalidCertificate(_)) => CloseReason::Certificate,
+        // The alert for another name than the expected one. Members in different sites can have the same private address.
+        Some(rustls::Error::AlertReceived(AlertDescription::BadCertificate)) => {
+            CloseReason::Handshake
+        }
         Some(rustls::Error::AlertReceived(alert)) if is_certificate_error(*alert) => {
             CloseReason::RefusedByCaller
         }
