@@ -1,6 +1,9 @@
 //! Lookups in the state of the cluster: networks, endpoints, nodes and drivers.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use weft_core::{
     model::{
@@ -35,6 +38,31 @@ impl Context {
         }));
         endpoints.sort_by(|a, b| (&a.record.name, a.node).cmp(&(&b.record.name, b.node)));
         Ok(endpoints)
+    }
+
+    /// Returns the addresses of [`Self::endpoints_of`], without copying the endpoints of this node.
+    pub(crate) async fn used_addresses(
+        &self,
+        network: NetworkId,
+    ) -> Result<BTreeSet<IpAddr>, ControllerError> {
+        let own = self.store.query_endpoints(move |own| {
+            Vec::from_iter(
+                own.of_network(network)
+                    .flat_map(|own| own.record.addresses()),
+            )
+        });
+        let own = own.await?;
+        let table = ENDPOINTS.of(network);
+        let (entries, _) = self.handle.list_filtered(table.filter()).await?;
+        // An invalid entry is no endpoint. Other readers of the table log it.
+        let of_others = (entries.iter())
+            .filter(|entry| entry.owner != self.node)
+            .filter_map(|entry| table.read(entry).ok())
+            .flat_map(|row| row.record.addresses());
+        Ok(of_others
+            .chain(own)
+            .map(|address| address.0.addr())
+            .collect())
     }
 
     pub(crate) fn view(&self, stored: &StoredEndpoint, joined: Option<Joined>) -> EndpointView {

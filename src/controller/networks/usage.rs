@@ -72,9 +72,7 @@ impl Networks {
         let held = self.store.access(|store| store.engine_addresses()).await?;
         let mut pools = Vec::new();
         for network in self.context.network_list().await? {
-            let endpoints = self.context.endpoints_of(network.id).await?.into_iter();
-            let used = endpoints.flat_map(|endpoint| endpoint.record.addresses());
-            let used: BTreeSet<IpAddr> = used.map(|address| address.0.addr()).collect();
+            let used = self.context.used_addresses(network.id).await?;
             let of_it = |block: &&BlockRecord| block.network == network.id;
             let leased: Vec<&BlockRecord> = blocks.iter().filter(of_it).collect();
             let held = held.iter().filter(|(of, _)| *of == network.id);
