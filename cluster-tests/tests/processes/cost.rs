@@ -68,6 +68,8 @@ async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()>
         }
     }
 
+    // With the default profile, the node would ask further members whenever this machine delays an answer by 50 ms.
+    cluster[LAST].set("WEFT_PROFILE", "wan");
     cluster[LAST].restart_with(Path::new(WEFT)).await?;
     for network in ["a", "b", "c", "d"] {
         succeed(&cluster[LAST], &format!("network inspect {network} --wait")).await?;
