@@ -14,7 +14,11 @@ use axum::{
 };
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use tokio::{sync::watch, task::JoinSet, time::timeout};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 use weft_api::http::{
     self, UnixServer, UnixServerError,
@@ -24,6 +28,10 @@ use weft_transport::RetryLog;
 
 /// How long a status request waits for the end of the start. Most starts take less.
 const UP_WITHIN: Duration = Duration::from_secs(1);
+/// How long a start may wait for other hosts or an operator before the host goes on without it. Most joins take less.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Interval at which the failures of a step are read.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The routes that are answered during the start.
 const STATUS_ROUTES: [&str; 2] = ["/v1/status", "/v1/healthz"];
 
@@ -63,8 +71,26 @@ impl StartProgress {
         format!("{}{}", step.name, failure.unwrap_or_default())
     }
 
+    /// Waits until the start has only waited for so long that it must not hold up the host any further.
+    pub async fn until_long_wait(&self) {
+        let mut last_work = Instant::now();
+        while last_work.elapsed() < WAIT_MAX {
+            sleep(CHECK_EVERY).await;
+            if !self.is_waiting() {
+                last_work = Instant::now();
+            }
+        }
+    }
+
+    /// Waits until the current step does not wait.
+    pub(super) async fn until_work(&self) {
+        while self.is_waiting() {
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
     /// Returns whether the step may last without a limit.
-    pub fn is_waiting(&self) -> bool {
+    fn is_waiting(&self) -> bool {
         let step = self.0.borrow();
         step.depends_on_others || step.failures.last().is_some()
     }

@@ -13,6 +13,7 @@ mod defects;
 mod disk_space;
 mod drivers;
 mod duplicate_id;
+mod early_plugin;
 #[doc(hidden)]
 pub mod embedded;
 mod entry_journal;
@@ -156,11 +157,22 @@ async fn start_parts(
     // An occupied port or socket must be detected before any data is written.
     let listeners = Listeners::open(config, Some(control?)).await?;
     let sockets = Sockets::bind(config.listen)?;
-    let member = LocalMember::find(config, &store, &sockets, may_found, &progress).await?;
-    let daemon = Box::pin(Daemon::start(
-        member, is_new, store, sockets, listeners, config, options, &progress,
-    ))
-    .await?;
+    let plugin = listeners
+        .docker
+        .as_ref()
+        .map(|docker| docker.unix_server.share());
+    let plugin = plugin.transpose().map_err(anyhow::Error::from)?;
+    let started = Box::pin(async {
+        let member = LocalMember::find(config, &store, &sockets, may_found, &progress).await?;
+        Daemon::start(
+            member, is_new, store, sockets, listeners, config, options, &progress,
+        )
+        .await
+    });
+    let daemon = tokio::select! {
+        started = started => started?,
+        never = early_plugin::refuse_during_waits(plugin, &progress) => match never {},
+    };
     progress.begin("publishing its entries");
     Ok((until_up(daemon, is_new && !may_found).await?, is_new))
 }

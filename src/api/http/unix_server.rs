@@ -3,7 +3,10 @@
 use std::{
     future::Future,
     io,
-    os::unix::fs::{PermissionsExt, chown},
+    os::{
+        fd::AsFd,
+        unix::fs::{PermissionsExt, chown},
+    },
     path::{Path, PathBuf},
     pin::Pin,
     sync::Arc,
@@ -100,6 +103,7 @@ pub enum UnixServerError {
 pub struct UnixServer {
     listener: UnixListener,
     path: PathBuf,
+    owns_file: bool,
 }
 
 impl UnixServer {
@@ -134,6 +138,7 @@ impl UnixServer {
             Ok(listener) => Ok(Self {
                 listener,
                 path: path.to_owned(),
+                owns_file: true,
             }),
             Err(source) => {
                 // The first error is reported, not that of the cleanup.
@@ -144,6 +149,17 @@ impl UnixServer {
         }
     }
 
+    /// Returns another server on the same socket, which leaves the file in place when it is dropped.
+    #[doc(hidden)]
+    pub fn share(&self) -> io::Result<Self> {
+        let descriptor = self.listener.as_fd().try_clone_to_owned()?;
+        Ok(Self {
+            listener: UnixListener::from_std(descriptor.into())?,
+            path: self.path.clone(),
+            owns_file: false,
+        })
+    }
+
     /// Returns the path of the socket.
     pub fn path(&self) -> &Path {
         &self.path
@@ -152,8 +168,10 @@ impl UnixServer {
 
 impl Drop for UnixServer {
     fn drop(&mut self) {
-        // The next start replaces a file that could not be removed.
-        let _ = remove_if_exists(&self.path);
+        if self.owns_file {
+            // The next start replaces a file that could not be removed.
+            let _ = remove_if_exists(&self.path);
+        }
     }
 }
 

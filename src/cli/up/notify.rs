@@ -14,12 +14,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use weft_core::model::printable;
 use weft_daemon::StartProgress;
 
-/// How long a start may wait for other hosts or an operator before systemd starts the units that follow. Most joins take less.
-const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Interval at which the step of the start is read.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
@@ -47,22 +45,24 @@ impl SystemdNotifier {
 
     /// Shows the step of the start, and ends a long wait of systemd, which would hold up the container engines.
     pub(super) async fn follow_start(&self, progress: &StartProgress) -> Infallible {
-        let (mut shown, mut last_work) = (None, Instant::now());
-        while self.socket.is_some() {
-            sleep(CHECK_EVERY).await;
-            if !progress.is_waiting() {
-                last_work = Instant::now();
-            }
-            let status = format!("starting: {}", printable(&progress.step()));
-            let current = (status, last_work.elapsed() >= WAIT_MAX);
-            match &current {
-                _ if shown.as_ref() == Some(&current) => {}
-                (status, true) => {
-                    self.ready(status);
+        let status = || format!("starting: {}", printable(&progress.step()));
+        let end_wait = async {
+            progress.until_long_wait().await;
+            self.ready(&status());
+        };
+        let show_steps = async {
+            let mut shown = String::new();
+            loop {
+                sleep(CHECK_EVERY).await;
+                let current = status();
+                if current != shown {
+                    self.status(&current);
+                    shown = current;
                 }
-                (status, false) => self.status(status),
             }
-            shown = Some(current);
+        };
+        if self.socket.is_some() {
+            tokio::join!(end_wait, show_steps);
         }
         std::future::pending().await
     }

@@ -149,6 +149,9 @@ pub(super) enum PluginCallError {
     /// The node was removed from the cluster.
     #[error("this node is no longer a member of its cluster")]
     NoMember,
+    /// The start of the node waits for this step.
+    #[error("Weft is starting: {0}")]
+    Starting(String),
     /// The operation failed.
     #[error(transparent)]
     Controller(#[from] ControllerError),
@@ -185,7 +188,7 @@ impl PluginCallError {
             | Self::OtherGateway { .. } => StatusCode::BAD_REQUEST,
             Self::NoInterface => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Swarm => StatusCode::NOT_IMPLEMENTED,
-            Self::NoMember | Self::Controller(_) => StatusCode::CONFLICT,
+            Self::NoMember | Self::Starting(_) | Self::Controller(_) => StatusCode::CONFLICT,
         }
     }
 

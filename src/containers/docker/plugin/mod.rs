@@ -17,6 +17,7 @@ mod network;
 mod new_network;
 mod offers;
 mod pool;
+mod starting_node;
 
 use axum::{
     Router, body::Bytes, extract::State, middleware::map_response_with_state, response::Response,
@@ -26,6 +27,8 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 pub use self::former_member::serve_releases;
+#[doc(hidden)]
+pub use self::starting_node::serve_refusals;
 use weft_api::http::{self, UnixServer};
 use weft_controller::Controller;
 
