@@ -29,7 +29,7 @@ Examples:
         /// With --clean, also disconnect the containers of Docker, and remove Weft's networks from it
         #[arg(long, requires = "clean")]
         docker_networks: bool,
-        /// With --docker-networks, keep those with running containers; exit 1 if there are any
+        /// With --docker-networks, keep second names and those with running containers; exit 1 if there are any
         #[arg(long, requires = "docker_networks")]
         keep_used: bool,
     },

@@ -44,7 +44,7 @@ pub enum WithdrawError {
     NotRunning,
     #[error("cannot remove Weft's networks from the Docker engine: {0}")]
     Failed(String),
-    #[error("the Docker engine keeps Weft's networks with running containers: {}", .0.join(", "))]
+    #[error("the Docker engine keeps Weft's networks that have running containers or are second names: {}", .0.join(", "))]
     Used(Vec<String>),
 }
 
@@ -61,8 +61,8 @@ pub async fn withdraw(config: &EngineConfig) {
     }
 }
 
-/// As [`withdraw`], with its result and without a total time limit. With `keeps_used`, it disconnects no container, so that a later
-/// start of the daemon undoes everything.
+/// As [`withdraw`], with its result and without a total time limit. With `keeps_used`, it removes only what a later start of the
+/// daemon restores.
 #[doc(hidden)]
 pub async fn try_withdraw(config: &EngineConfig, keeps_used: bool) -> Result<(), WithdrawError> {
     if !EngineProcess::new(&config.socket).is_accepting() {
@@ -101,7 +101,11 @@ async fn withdraw_with(
     for network in ours.clone() {
         let path = format!("/networks/{}", network.id);
         let detail: EngineNetwork = client.get(&path).await?;
-        if keeps_used && !detail.containers.is_empty() {
+        // The daemon would not create a second name of a network again.
+        let is_second_name = network
+            .named_network()
+            .is_some_and(|name| name != network.name);
+        if keeps_used && (is_second_name || !detail.containers.is_empty()) {
             used.push(network.name.clone());
             continue;
         }
