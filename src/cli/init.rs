@@ -77,22 +77,30 @@ pub(super) async fn run(
         data_dir: &config.data_dir,
         token: token.to_string(),
     };
-    output.answer(&founded, |founded| show(founded, file.as_deref()))?;
+    let has_token = config.token.is_some();
+    output.answer(&founded, |founded| {
+        show(founded, file.as_deref(), has_token)
+    })?;
     Ok(())
 }
 
-fn show(founded: &InitReport<'_>, file: Option<&Path>) -> String {
+fn show(founded: &InitReport<'_>, file: Option<&Path>, has_token: bool) -> String {
+    let start = if has_token {
+        "remove the settings `token` and `join`, which belong to another cluster; then start it"
+    } else {
+        "start it"
+    };
     let is_of_service = file.is_none_or(|file| file == Path::new("/etc/weft.toml"))
         && founded.data_dir == Path::new("/var/lib/weft");
     if is_of_service && super::service_unit::is_installed() {
         return format!(
-            "cluster {} is initialised; {} is its first node\n\nstart it:\n  systemctl enable --now weft\n\nthen add these lines to /etc/weft.toml on other hosts, and start them in the same way:\n  join = [\"HOST\"]\n  token = \"{}\"\n\nwhere HOST is this host",
+            "cluster {} is initialised; {} is its first node\n\n{start}:\n  systemctl enable --now weft\n\nthen add these lines to /etc/weft.toml on other hosts, and start them in the same way:\n  join = [\"HOST\"]\n  token = \"{}\"\n\nwhere HOST is this host",
             founded.cluster, founded.name, founded.token
         );
     }
     let file = file.map(|file| format!(" --config {}", file.display()));
     format!(
-        "cluster {} is initialised; {} is its first node\n\nstart it:\n  weft up --data-dir {}{}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
+        "cluster {} is initialised; {} is its first node\n\n{start}:\n  weft up --data-dir {}{}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
         founded.cluster,
         founded.name,
         founded.data_dir.display(),

@@ -16,7 +16,12 @@ pub fn read(data: &Path) -> Option<String> {
 
 /// Stores an error if the next start would have it too.
 pub(super) fn record(data: Option<&Path>, error: &DaemonError) {
-    let lasting = [Code::Removed, Code::NameTaken, Code::CertificateExpired];
+    let lasting = [
+        Code::Removed,
+        Code::NameTaken,
+        Code::CertificateExpired,
+        Code::Founded,
+    ];
     if matches!(error, DaemonError::Refused(failure) if lasting.contains(&failure.code)) {
         write(data, &error.to_string());
     }

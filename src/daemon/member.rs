@@ -249,7 +249,7 @@ fn token_to_join_again(
 
 fn foreign_token(config: &Config, identity: &NodeIdentity) -> DaemonError {
     let message = format!(
-        "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA: run `weft leave` first, choose another --data-dir, or pass --join and the token that `weft token` shows on a member",
+        "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA. To stay in this cluster, remove the settings `token` and `join`, or pass --join and the token that `weft token` shows on a member. To join the other one, start without them and run `weft leave` first, or choose another --data-dir",
         config.data_dir.display(),
         identity.cluster
     );

@@ -153,7 +153,7 @@ pub enum JoinRefusal {
     },
     /// The node to be replaced may be alive. Only a response to [`REPLACE_VERSION`].
     #[error(
-        "the node named {name} is not down, so it is not replaced: stop it and repeat the command, or choose another name with --name"
+        "the node named {name} is not down, so it is not replaced: stop it and repeat the command, or choose another name with --name. A member that is alone cannot confirm the failure: there, run `weft node rm {name}`, and join with the new token"
     )]
     NotDown {
         /// The name.
