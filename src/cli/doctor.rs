@@ -170,9 +170,15 @@ async fn check_without_daemon(config: &Config, host: &HostDefaults, has_daemon: 
     }
     match engine.flatten() {
         Some(engine) => diagnosis.findings.extend(engine_findings(&engine)),
-        None => [Check::Engine, Check::Swarm]
-            .into_iter()
-            .for_each(|check| diagnosis.skip(check, "there is no Docker engine to serve")),
+        None => {
+            let reason = if host.is_root {
+                "there is no Docker engine to serve"
+            } else {
+                "needs root"
+            };
+            diagnosis.skip(Check::Engine, reason);
+            diagnosis.skip(Check::Swarm, reason);
+        }
     }
     match (has_daemon, host.is_root) {
         (true, _) => diagnosis.skip(Check::Ports, "the daemon has them"),

@@ -1,6 +1,10 @@
 //! The diagnosis lists what it has not checked, causes no ban and lifts none, and names causes that look like others.
 
-use std::{io::ErrorKind, net::TcpStream, time::Duration};
+use std::{
+    io::ErrorKind,
+    net::{TcpListener, TcpStream},
+    time::Duration,
+};
 
 use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Underlay, open_in};
@@ -24,7 +28,8 @@ async fn subjects_without_probes_are_listed_and_do_not_fail_the_check() -> anyho
     let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
     create_network(&cluster, "").await?;
     let node = &cluster[0];
-    let _server = Backend::start(node, "server").await?;
+    let server = Backend::start(node, "server").await?;
+    let _high_port = open_in(server.sandbox.path(), || TcpListener::bind("0.0.0.0:50051"))?;
     let _private = join(&cluster, 0, "app", "private").await?;
     set_labels(node, "app", "private", &[("weft.probe", "false")]).await?;
 
@@ -39,6 +44,7 @@ async fn subjects_without_probes_are_listed_and_do_not_fail_the_check() -> anyho
 
     let listed = [
         "not checked",
+        "port 50051/tcp of server",
         "port 80/udp of server in network app: probes use only TCP",
         "port 81/udp of service web in network app",
         "port 9100/tcp of the host in network app",
@@ -135,6 +141,7 @@ async fn limits_before_the_routing_and_in_containers_get_no_probes() -> anyhow::
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
     create_network(&cluster, "").await?;
     let server = Backend::start(&cluster[1], "server").await?;
+    let _unlimited = Backend::start(&cluster[1], "unlimited").await?;
     let _client = join(&cluster, 0, "app", "client").await?;
     weft(&cluster[0], "service create app web --publish 8080:80").await?;
     let host = cluster.host(0)?.path();
@@ -144,8 +151,13 @@ async fn limits_before_the_routing_and_in_containers_get_no_probes() -> anyhow::
     let listed = [
         "8080/tcp: the firewall limits the rate",
         "server in network app: cannot answer probes in the container: its firewall limits",
+        "the address of service web in network app: one of the backends gets no probes",
     ];
     until_printed(&cluster[1], CHECK, 0, &listed).await?;
+    for trace in ["client server --port 80", "client web --port 80", "n1:8080"] {
+        let listed = ["no TCP connection to server: its firewall limits"];
+        until_printed(&cluster[1], &format!("trace {trace}"), 0, &listed).await?;
+    }
 
     for namespace in [&host, &server.sandbox.path()] {
         let counted = shell(namespace, "nft list set inet own seen")?;

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_core::{
     diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
-    model::{EndpointId, Name, NetworkId, NodeId, Port},
+    model::{EndpointId, EndpointRecord, Name, NetworkId, NodeId, Port},
     overlay::ProbeDepth,
     wire::codec,
 };
@@ -50,6 +50,12 @@ pub(super) enum DiagnosisQuery {
         endpoints: Vec<EndpointId>,
         #[serde(default)]
         with_failures: bool,
+    },
+    /// Whether the firewall of a container limits the rate of connections to a TCP port.
+    LimitsPort {
+        network: NetworkId,
+        endpoint: EndpointId,
+        port: u16,
     },
     /// Probe TCP ports of a member, also with a connection if it receives those itself.
     ProbePorts {
@@ -169,6 +175,26 @@ impl DiagnosisClient {
             }
         }
         Ok(all)
+    }
+
+    /// Returns whether a probe to a TCP port of an endpoint on `node` could get its source banned. Nodes of 0.4.0 do not report that.
+    pub(super) async fn is_rate_limited(
+        &self,
+        members: &AskedMembers,
+        node: NodeId,
+        target: &EndpointRecord,
+        port: u16,
+    ) -> bool {
+        let Some(member) = members.get(&node) else {
+            return false;
+        };
+        let query = DiagnosisQuery::LimitsPort {
+            network: target.network,
+            endpoint: target.id,
+            port,
+        };
+        let answer = self.ask_within(member, &query, BRIEF_ANSWER_WITHIN).await;
+        matches!(answer, Ok(true))
     }
 
     /// Asks a member, which may be this node.

@@ -166,6 +166,11 @@ impl DiagnosisAnswers for Diagnostics {
                         .serve_probes(network, &endpoints, with_failures)
                         .await,
                 ),
+                DiagnosisQuery::LimitsPort {
+                    network,
+                    endpoint,
+                    port,
+                } => encode(self.sandboxes.limits_port(network, endpoint, port).await),
                 DiagnosisQuery::ProbePorts {
                     node,
                     ports,

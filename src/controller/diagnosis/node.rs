@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use futures_util::future::{OptionFuture, join_all};
@@ -45,6 +46,8 @@ const THOROUGH_MAX: usize = 100;
 const DOCTOR_PAIRS: usize = 32;
 /// Number of other nodes for which each kind of fault is observed.
 const OBSERVED_MAX: usize = 2;
+/// Time in which the Docker engine must answer, unless this host is overloaded.
+const ENGINE_WITHIN: Duration = Duration::from_secs(3);
 
 /// The answer of a node to the status of the cluster.
 #[derive(Serialize, Deserialize)]
@@ -228,7 +231,11 @@ impl NodeDoctor {
         let members = self.client.asked_members().await?;
         let host = self.host.own_host().await?;
         let measured = Box::pin(self.measure(&members, &host, tunnels, depth, pairs));
-        let (measured, ()) = tokio::try_join!(measured, self.drivers.check_new_plugins())?;
+        let (measured, (), hung_engine) = tokio::try_join!(
+            measured,
+            self.drivers.check_new_plugins(),
+            self.find_hung_engine()
+        )?;
         let Measured {
             tunnels,
             ports,
@@ -254,6 +261,7 @@ impl NodeDoctor {
         // The measurement above is newer.
         findings.extend(reported.filter(|finding| finding.check != Check::Tunnels));
         findings.extend(self.engine.state().iter().flat_map(engine_findings));
+        findings.extend(hung_engine);
         findings.extend(self.certificate_finding(&view));
         findings.extend(self.file_findings().await?);
         if view.live_leader(&listed).is_none() {
@@ -272,6 +280,21 @@ impl NodeDoctor {
             report,
             failures: Some(failures),
         })
+    }
+
+    /// Asks an engine that seems to run, because its stored state does not change while it hangs.
+    async fn find_hung_engine(&self) -> Result<Option<Finding>, ControllerError> {
+        if self
+            .engine
+            .state()
+            .is_none_or(|engine| engine.version.is_none())
+        {
+            return Ok(None);
+        }
+        let limit = ENGINE_WITHIN * self.handle.slowdown().await?;
+        let answered = tokio::time::timeout(limit, self.networks.until_engine_answers()).await;
+        let text = format!("the Docker engine runs, but has not answered within {limit:?}");
+        Ok(answered.is_err().then(|| Check::Engine.warning(text)))
     }
 
     /// Sends the probes, and explains those that fail. Without a budget of pairs, it measures only the tunnels.
@@ -441,6 +464,11 @@ fn add_states(view: &StatusView, diagnosis: &mut Diagnosis) {
         for check in [Check::Engine, Check::Swarm] {
             diagnosis.skip(check, "the node serves no Docker engine");
         }
+    } else if view.endpoints > 0 {
+        diagnosis.skip(
+            Check::Engine,
+            "the engine's rules for connections from containers to the outside",
+        );
     }
 }
 

@@ -81,7 +81,9 @@ pub(super) enum SkippedPort {
     Udp,
     #[error("members probe only the address of the node")]
     OtherAddress,
-    #[error("the firewall limits the rate of each sender, so probes could get the members banned")]
+    #[error(
+        "the firewall limits the rate of connections, so probes could lock out members or clients"
+    )]
     RateLimit,
     #[error("the rules of the firewall are unknown, and probes could get the members banned")]
     UnknownRules,

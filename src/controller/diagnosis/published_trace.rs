@@ -17,6 +17,7 @@ use super::{
     host::HostCheckPurpose,
     probe::{Probe, ProbeKind, ProbeServer, ProbeSource},
     published::{PortChecks, PublishedPort},
+    sandboxes::RATE_LIMIT,
 };
 use crate::{ControllerError, Service};
 
@@ -145,7 +146,18 @@ impl PortChecks {
                 .any(|backend| backend.id == row.record.id)
         });
         let network = Arc::new(network);
-        let probes = rows.take(BACKENDS_MAX).filter_map(|row| {
+        let asked = rows.take(BACKENDS_MAX).map(async |row| {
+            let is_limited = self
+                .client
+                .is_rate_limited(members, row.owner, &row.record, mapping.target)
+                .await;
+            (row, is_limited)
+        });
+        let (limited, rows): (Vec<_>, Vec<_>) = join_all(asked.collect::<Vec<_>>())
+            .await
+            .into_iter()
+            .partition(|(_, is_limited)| *is_limited);
+        let probes = rows.into_iter().filter_map(|(row, _)| {
             let to = (row.record.address?.0.addr(), mapping.target).into();
             let target = Box::new(row.record);
             let kind = ProbeKind::Connection {
@@ -176,6 +188,10 @@ impl PortChecks {
                     TraceStage::Probe.failed(text).fixed_by(cause.command)
                 });
             }
+        }
+        if let Some((row, _)) = limited.first() {
+            let text = format!("no TCP connection to {}: {RATE_LIMIT}", row.record.name);
+            return Ok(TraceStage::Probe.skipped(text));
         }
         Ok(match probes.len() {
             0 => TraceStage::Probe.skipped("the daemons of all backends are away"),

@@ -47,6 +47,10 @@ const DNS_PORT: u16 = 53;
 /// Number of listening sockets of a container that are used.
 const SOCKETS_MAX: usize = 64;
 
+/// Why a container gets no connections.
+pub(super) const RATE_LIMIT: &str =
+    "its firewall limits the rate of connections, and could ban the clients";
+
 /// The namespace of a joined endpoint.
 pub(super) struct OwnSandbox {
     pub(super) endpoint: EndpointId,
@@ -184,6 +188,29 @@ impl ProbeSandboxes {
         })
     }
 
+    /// Returns whether the firewall of a container would count a connection to a TCP port towards a ban.
+    pub(super) async fn limits_port(
+        &self,
+        network: NetworkId,
+        id: EndpointId,
+        port: u16,
+    ) -> Result<bool, ControllerError> {
+        let network = self.context.network_by_id(network).await?;
+        Ok(match self.open_sandbox(&network, id).await? {
+            Some(sandbox) => sandbox.limits_senders(&[port]).await,
+            None => false,
+        })
+    }
+
+    /// Returns the ports of the servers that answer probes. A container has one for each of its networks.
+    pub(super) async fn server_ports(&self) -> Vec<u16> {
+        let running = self.servers.0.lock().await;
+        running
+            .values()
+            .map(|server| server.target.own_port)
+            .collect()
+    }
+
     /// Returns the namespace of a network with its path; `None` if this host has no endpoint in it.
     pub(super) async fn open_network(&self, network: NetworkId) -> Option<(String, Inspector)> {
         let dataplane = self.context.dataplane()?;
@@ -302,9 +329,7 @@ impl ProbeServers {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
         if sandbox.limits_senders(&ports).await {
-            return Err(io::Error::other(
-                "its firewall limits the rate of each sender, and could ban the clients",
-            ));
+            return Err(io::Error::other(RATE_LIMIT));
         }
         let server = TransferServer::open(&sandbox.inspector, addresses.clone(), &ports).await?;
         let target = ProbeTarget {

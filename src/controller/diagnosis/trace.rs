@@ -10,7 +10,7 @@ use weft_core::{
         Directory, EndFacts, EndQuery, KnownContainer, SourceError, StepResult, Trace, TracePlan,
         TraceStage, TraceStep, TracedPath,
     },
-    model::{NodeId, Port},
+    model::{Name, NodeId, Port, PortProtocol},
     paths::PathKind,
     services::{
         claims::ServiceClaim,
@@ -30,7 +30,7 @@ use super::{
     host::HostInspector,
     observation::PacketObserver,
     peers::PeerChecks,
-    sandboxes::ProbeSandboxes,
+    sandboxes::{ProbeSandboxes, RATE_LIMIT},
 };
 use crate::{
     Context, ControllerError, Policies, Services, cluster::AskError,
@@ -191,6 +191,7 @@ impl ConnectionTracer {
         for plan in &mut plans {
             policy_steps.push(self.policy_step(plan).await?);
         }
+        let limited = &self.spare_rate_limits(members, &mut plans).await;
         let paths = plans.iter().zip(policy_steps).map(async |(plan, policy)| {
             let (source, target) = tokio::join!(
                 self.ask_end(members, plan.source.node, &plan.outgoing),
@@ -209,6 +210,15 @@ impl ConnectionTracer {
             if let Some((tunnel, route)) = tunnel.zip(route) {
                 tunnel.text = format!("{}; path: {route}", tunnel.text);
             }
+            let probe = (trace.steps.iter_mut())
+                .find(|step| step.step == TraceStage::Probe && step.result != StepResult::Failed);
+            if let Some((probe, limited)) = probe.zip(limited.as_ref()) {
+                let text = format!(
+                    "{}; no TCP connection to {limited}: {RATE_LIMIT}",
+                    probe.text
+                );
+                *probe = TraceStage::Probe.skipped(text);
+            }
             (
                 PolicyTrace::new(trace, policy),
                 resolved.unwrap_or_default(),
@@ -218,6 +228,40 @@ impl ConnectionTracer {
         Ok(traces
             .min_by_key(|(traced, _)| traced.trace.failure().is_none())
             .unwrap_or_default())
+    }
+
+    /// Removes the connections that a firewall of a destination would count towards a ban. Returns the name of one such destination.
+    async fn spare_rate_limits(
+        &self,
+        members: &AskedMembers,
+        plans: &mut [TracePlan<'_>],
+    ) -> Option<Name> {
+        let asked = plans.iter_mut().map(async |plan| {
+            let port = (plan.outgoing.port).filter(|port| port.protocol == PortProtocol::Tcp)?;
+            let KnownContainer { node, record, .. } = plan.target;
+            if !self
+                .client
+                .is_rate_limited(members, *node, record, port.number)
+                .await
+            {
+                return None;
+            }
+            plan.outgoing.port = None;
+            Some(record.name.clone())
+        });
+        let limited = join_all(asked.collect::<Vec<_>>())
+            .await
+            .into_iter()
+            .flatten()
+            .next()?;
+        // The balancer of a service could select that destination.
+        for probe in plans
+            .iter_mut()
+            .filter_map(|plan| plan.outgoing.probe.as_mut())
+        {
+            probe.service = None;
+        }
+        Some(limited)
     }
 
     /// Returns `None` in an open network. A connection without a permission is not attempted, because it would be recorded.

@@ -31,9 +31,22 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 pub trait EngineContainers: Send + Sync {
     /// Returns whether one is in the engine's network with this id. `true` if the engine does not answer.
     fn use_network<'a>(&'a self, id: &'a str) -> BoxFuture<'a, bool>;
+
+    /// Waits until the engine has answered a request, or is known not to run.
+    fn until_answered(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 impl Networks {
+    /// See [`EngineContainers::until_answered`]. Returns at once without an engine.
+    pub(crate) async fn until_engine_answers(&self) {
+        let engine = self.engine_containers.borrow().clone();
+        if let Some(engine) = engine {
+            engine.until_answered().await;
+        }
+    }
+
     /// Lets [`Self::free_subnet_of_compose`] consider the stopped containers of this host.
     #[doc(hidden)]
     pub fn set_engine_containers(&self, containers: Arc<dyn EngineContainers>) {

@@ -128,6 +128,16 @@ impl EngineContainers for ContainerLister {
         };
         is_used.boxed()
     }
+
+    fn until_answered(&self) -> BoxFuture<'_, ()> {
+        let answered = async {
+            if self.process.is_accepting() {
+                // An error is an answer, too. The follower reports an engine that has stopped.
+                let _answer = self.client.get::<IgnoredAny>("/version").await;
+            }
+        };
+        answered.boxed()
+    }
 }
 
 impl EngineFollower {

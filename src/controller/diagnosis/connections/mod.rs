@@ -199,6 +199,15 @@ impl ConnectionChecks {
         }
         let mut to_services = Vec::new();
         for service in &services {
+            // The balancer would also pass a probe to a backend that must not get any.
+            let is_excluded = |id| containers.contains_key(id) && !targets.contains_key(id);
+            if service
+                .ready_backends()
+                .any(|backend| is_excluded(&backend.id))
+            {
+                unprobed.add_service_address(&service.name);
+                continue;
+            }
             let kinds = service_probes(service, &targets);
             for source in sources.iter().take(CLIENTS_MAX) {
                 let is_possible = |kind: &&ProbeKind| {
@@ -253,7 +262,7 @@ impl ConnectionChecks {
             {
                 Ok(sandbox) => {
                     if sandbox.path.is_some() {
-                        unprobed.add_ports_of(&sandbox).await;
+                        unprobed.add_ports_of(&sandbox, &self.sandboxes).await;
                     }
                     sources.push(Arc::new(sandbox));
                 }

@@ -9,7 +9,7 @@ use weft_core::{
 
 use crate::{
     Service,
-    diagnosis::sandboxes::{APPLICATION_PORTS, OwnSandbox, ProbeTarget},
+    diagnosis::sandboxes::{APPLICATION_PORTS, OwnSandbox, ProbeSandboxes, ProbeTarget},
 };
 
 /// The subjects of one network without probes, by the reason.
@@ -30,8 +30,12 @@ impl Unprobed {
         }
     }
 
-    /// Adds the ports on which a container listens. Higher ones are mostly those of resolvers and clients.
-    pub(super) async fn add_ports_of(&mut self, container: &OwnSandbox) {
+    /// Adds the ports on which a container listens. High UDP ports mostly belong to clients.
+    pub(super) async fn add_ports_of(
+        &mut self,
+        container: &OwnSandbox,
+        sandboxes: &ProbeSandboxes,
+    ) {
         let name = &container.expected.endpoint;
         for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
             let sockets = match container.inspector.listening(protocol).await {
@@ -40,12 +44,23 @@ impl Unprobed {
                     return self.add_endpoint(name, format!("cannot list the sockets: {error}"));
                 }
             };
+            // After the list, so that a server that has just started is known.
+            let mut of_weft = Vec::new();
+            if protocol == PortProtocol::Tcp {
+                of_weft = sandboxes.server_ports().await;
+                // Without this answer, the list has one port too many.
+                of_weft.extend(container.inspector.dns_ports().await.unwrap_or_default());
+            }
             let reachable = sockets
                 .iter()
                 .filter(|socket| !socket.ip().to_canonical().is_loopback());
             for number in reachable.map(|socket| socket.port()) {
                 let port = Port { protocol, number };
-                if APPLICATION_PORTS.contains(&number) && !can_probe(port) {
+                let is_of_application = match protocol {
+                    PortProtocol::Tcp => !of_weft.contains(&number),
+                    PortProtocol::Udp => APPLICATION_PORTS.contains(&number),
+                };
+                if is_of_application && !can_probe(port) {
                     let subject = format!("port {port} of {name}");
                     self.add(Check::Dataplane, UNSUPPORTED_PORT.to_owned(), subject);
                 }
@@ -64,6 +79,15 @@ impl Unprobed {
                 self.add(Check::Services, UNSUPPORTED_PORT.to_owned(), subject);
             }
         }
+    }
+
+    pub(super) fn add_service_address(&mut self, name: &Name) {
+        let reason = "one of the backends gets no probes".to_owned();
+        self.add(
+            Check::Services,
+            reason,
+            format!("the address of service {name}"),
+        );
     }
 
     pub(super) fn report(self, network: &Name, diagnosis: &mut Diagnosis) {

@@ -107,6 +107,7 @@ fn read_rule(
         });
     };
     let (mut conditions, mut is_negated) = (Vec::new(), false);
+    let mut before_slow_limit = None;
     let mut options = options.iter().copied();
     let action = loop {
         let field = match options.next()? {
@@ -131,6 +132,14 @@ fn read_rule(
             "-m" if KNOWN_MATCHES.contains(&options.next()?) => continue,
             "--comment" => {
                 options.next();
+                continue;
+            }
+            "--limit" => {
+                // A limit per second has recovered before the next client arrives.
+                if !options.next()?.ends_with("/sec") {
+                    before_slow_limit = Some(conditions.clone());
+                }
+                conditions.push(Condition::unknown());
                 continue;
             }
             "-p" => PacketField::Protocol,
@@ -161,6 +170,11 @@ fn read_rule(
             ..Condition::new(field, values.split(','))
         });
     };
+    // With other targets, it usually limits a log.
+    if let (Some(conditions), RuleAction::Accept | RuleAction::Drop) = (before_slow_limit, &action)
+    {
+        count(&conditions);
+    }
     Some(FirewallRule {
         conditions,
         action,

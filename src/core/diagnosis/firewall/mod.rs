@@ -114,7 +114,7 @@ enum RuleAction {
     Return,
     Jump(String),
     Goto(String),
-    /// Counts the packet for its sender, and continues.
+    /// Counts the packet for a limit that probes could use up, and continues.
     Count,
 }
 

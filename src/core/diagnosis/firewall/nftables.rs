@@ -127,6 +127,12 @@ fn counts_sender(statement: &Value, rule: &Value, matched: &BTreeSet<&str>) -> b
                 .is_some_and(|set| matched.contains(set))
                 || items(&rule["expr"]).any(|part| read_verdict(part).is_some())
         }
+        // A limit per second has recovered before the next client arrives, and one without such a verdict only limits a log.
+        Some(("limit", limit)) => {
+            let mut verdicts = items(&rule["expr"]).filter_map(read_verdict);
+            limit["per"] != "second"
+                && verdicts.any(|verdict| matches!(verdict, RuleAction::Accept | RuleAction::Drop))
+        }
         Some(("xt", extension)) => ["recent", "hashlimit"].contains(&text(&extension["name"])),
         Some(_) | None => false,
     }

@@ -12,7 +12,7 @@ use crate::diagnosis::{packets::PacketHook, quote};
 type RulePlace<'a> = (&'a str, u64);
 
 impl Firewall {
-    /// Returns whether a rule may count a packet for a limit of its sender, as `ufw limit` does.
+    /// Returns whether a rule may count a packet for a limit of its sender, as `ufw limit` does, or for a slow limit of all senders.
     #[doc(hidden)]
     pub fn counts_sender(&self, packet: &IncomingPacket) -> bool {
         !self.counting(packet).is_empty()

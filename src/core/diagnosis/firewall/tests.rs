@@ -111,6 +111,15 @@ fn sender_is_counted_only_on_the_way_of_its_packet() {
         ),
         ("-A INPUT -j SET --add-set seen src".to_owned(), true),
         ("-A INPUT -m limit --limit 3/min -j LOG".to_owned(), false),
+        ("-A INPUT -m limit --limit 3/min -j own".to_owned(), false),
+        (
+            "-A INPUT -m limit --limit 3/min --limit-burst 9 -j ACCEPT".to_owned(),
+            true,
+        ),
+        (
+            "-A INPUT -m limit --limit 3/sec -j ACCEPT".to_owned(),
+            false,
+        ),
     ] {
         assert_eq!(
             iptables(&rules).counts_sender(&packet()),
@@ -121,11 +130,15 @@ fn sender_is_counted_only_on_the_way_of_its_packet() {
 }
 
 #[test]
-fn set_that_only_keeps_statistics_limits_no_sender() {
+fn statistics_logs_and_fast_limits_are_no_limits_for_probes() {
     let sender = json!({"payload": {"protocol": "ip", "field": "saddr"}});
     let update = json!({"set": {"op": "update", "elem": sender, "set": "@seen"}});
     let lookup = json!({"match": {"op": "==", "left": sender, "right": "@seen"}});
+    let limit = |per: &str| json!({"limit": {"rate": 3, "burst": 5, "per": per}});
     for (first, second, is_counted) in [
+        (json!([limit("minute"), {"accept": null}]), json!([]), true),
+        (json!([limit("second"), {"accept": null}]), json!([]), false),
+        (json!([limit("minute"), {"log": null}]), json!([]), false),
         (json!([update]), json!([]), false),
         (json!([update, {"drop": null}]), json!([]), true),
         (json!([update]), json!([lookup, {"drop": null}]), true),

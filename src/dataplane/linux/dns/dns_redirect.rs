@@ -48,7 +48,7 @@ pub(crate) const DNS_PORT: u16 = 53;
 /// The resolver of the Docker engine in each container.
 pub(crate) const ENGINE_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Marks of the packets of this process: answers to clients, and queries that it passes on.
-const ANSWER_MARK: u32 = u32::from_be_bytes(*b"weft");
+pub(crate) const ANSWER_MARK: u32 = u32::from_be_bytes(*b"weft");
 pub(crate) const UPSTREAM_MARK: u32 = ANSWER_MARK + 1;
 
 /// Before connection tracking, so that the engine's own NAT rules do not see the packets.

@@ -28,11 +28,13 @@ use crate::{
     },
     linux::{
         OpenSandbox,
+        dns::dns_redirect::ANSWER_MARK,
         kernel::{
             address,
             link::{self, KernelLink},
             namespace,
             netlink::Netlink,
+            sockets,
         },
         nft::{Table, TableFamily},
     },
@@ -235,6 +237,12 @@ impl Inspector {
             Ok(listening.map(|(address, _)| address).collect())
         })
         .await
+    }
+
+    /// Returns the TCP ports on which Weft's DNS process listens.
+    #[doc(hidden)]
+    pub async fn dns_ports(&self) -> io::Result<Vec<u16>> {
+        self.run(|| sockets::marked_ports(ANSWER_MARK)).await
     }
 
     /// Returns the number of open TCP connections that a server has accepted at one of these addresses.
