@@ -14,7 +14,7 @@ use nix::{
 };
 use tempfile::TempDir;
 
-use super::{Namespace, Observation, inside, run, until, until_within};
+use super::{Namespace, Observation, guest::is_in_guest, inside, run, until, until_within};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Time limit of a boot, a shutdown and a condition. An emulated machine needs minutes.
@@ -66,8 +66,13 @@ impl SystemdHost {
             fs::read_to_string("/proc/sys/kernel/random/uuid")?.replace('-', ""),
         )?;
         let share = host.directory.path().join("share");
-        tokio::try_join!(host.boot(), build_package(program, &share))?;
+        tokio::try_join!(host.boot(), provide_package(program, &share))?;
         Ok(host)
+    }
+
+    /// Builds the package for the hosts in `cluster-tests/guest`, whose emulated processors would need many minutes.
+    pub async fn prepare_guest(program: &str) -> anyhow::Result<()> {
+        build_package(program, &guest_packages(program)).await
     }
 
     /// Runs a script as root, up to its first error.
@@ -172,6 +177,22 @@ fn child_named(parent: u32, pattern: &str) -> anyhow::Result<u32> {
         .trim()
         .parse()
         .with_context(|| format!("{pattern} does not run"))
+}
+
+async fn provide_package(program: &str, directory: &Path) -> anyhow::Result<()> {
+    if !is_in_guest() {
+        return build_package(program, directory).await;
+    }
+    let mut copy = tokio::process::Command::new("cp");
+    copy.arg("--recursive")
+        .arg(guest_packages(program).join("."))
+        .arg(directory);
+    fs::create_dir_all(directory)?;
+    run(copy, b"").await?.done().map(drop)
+}
+
+fn guest_packages(program: &str) -> PathBuf {
+    Path::new(program).with_file_name("guest-packages")
 }
 
 async fn build_package(program: &str, directory: &Path) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! The life of the Debian package on a host with systemd and Docker.
 
-use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Sandbox, SystemdHost, Underlay};
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Cluster, Sandbox, SystemdHost, Underlay, repeat_in_guest};
 
 use super::WEFT;
 
@@ -28,6 +28,7 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
     install_beside_an_older_program(&host).await?;
     start_without_a_cluster(&host).await?;
     leave(&host).await?;
+    init_with_an_old_token(&host, &cluster).await?;
     join_late(&mut host, &cluster).await?;
 
     cluster[0]
@@ -43,24 +44,28 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
     host.until(REQUEST).await?;
 
     upgrade(&host).await?;
+    hang_engine(&host).await?;
+    remove_and_install(&host).await?;
+    join_again_late(&mut host, &cluster).await?;
+    purge(&host).await?;
 
-    host.shell(
-        &format!("dpkg --remove weft; {INSTALL}; docker restart web"),
-        &[],
-    )
-    .await?;
-    host.until(REQUEST).await?;
-
-    // Invalid settings do not stop the removal.
-    host.shell("echo 'typo = 1' >>/etc/weft.toml; dpkg --purge weft", &[])
-        .await?;
-    host.shell("docker rm --force web other", &[]).await?;
+    host.shell("docker rm --force web other job", &[]).await?;
     let after = host.shell(STATE, &[]).await?;
     let states = [("BEFORE", &*before), ("AFTER", &*after)];
     host.shell(r#"diff <(echo "$BEFORE") <(echo "$AFTER")"#, &states)
         .await?;
     cluster.stop_quietly();
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd-nspawn, dpkg-deb and the packages of cluster-tests/guest"]
+async fn before_release_package_does_no_harm_with_the_kernel_of_debian() -> anyhow::Result<()> {
+    SystemdHost::prepare_guest(WEFT).await?;
+
+    repeat_in_guest("package_is_installed_upgraded_and_purged")
+        .await
+        .map(drop)
 }
 
 async fn install_beside_an_older_program(host: &SystemdHost) -> anyhow::Result<()> {
@@ -128,6 +133,22 @@ async fn leave(host: &SystemdHost) -> anyhow::Result<()> {
         .map(drop)
 }
 
+/// A host that has joined keeps its token in the settings.
+async fn init_with_an_old_token(host: &SystemdHost, cluster: &Cluster) -> anyhow::Result<()> {
+    let token = cluster[0].client().token().await?.token;
+    let script = r#"echo "token = \"$TOKEN\"" >>/etc/weft.toml
+        weft init | grep 'remove the settings `token`'
+        systemctl restart weft || true"#;
+
+    host.shell(script, &[("TOKEN", &token)]).await?;
+
+    host.until("weft doctor | grep 'has ended.*remove the settings `token`'")
+        .await?;
+    host.shell("systemctl stop weft; sed -i '$d' /etc/weft.toml", &[])
+        .await
+        .map(drop)
+}
+
 /// The host boots while its seed is unreachable.
 async fn join_late(host: &mut SystemdHost, cluster: &Cluster) -> anyhow::Result<()> {
     let token = cluster[0].client().token().await?.token;
@@ -148,10 +169,12 @@ async fn join_late(host: &mut SystemdHost, cluster: &Cluster) -> anyhow::Result<
     cluster.underlay()?.plug(0, true)?;
     host.until("systemctl status weft | grep 'Status:.*this node is up'")
         .await?;
-    let protected =
-        "test $(cat /proc/$(systemctl show --value --property MainPID weft)/oom_score_adj) -lt 0 ||
-        test $(systemctl show --value --property OOMScoreAdjust weft) -lt 0
-        test $(systemctl show --value --property OOMPolicy weft) = continue";
+    // A machine that is itself a container may not be permitted to lower the score.
+    let protected = "test $(systemctl show --value --property OOMScoreAdjust weft) -lt 0
+        test $(systemctl show --value --property OOMPolicy weft) = continue
+        if choom --adjust -1 true; then
+            test $(cat /proc/$(systemctl show --value --property MainPID weft)/oom_score_adj) -lt 0
+        fi";
     host.shell(protected, &[]).await.map(drop)
 }
 
@@ -177,6 +200,61 @@ async fn upgrade(host: &SystemdHost) -> anyhow::Result<()> {
     let remedy = status.split('`').nth(1).unwrap_or("false");
     host.shell(remedy, &[]).await?;
     host.until(&format!("{REQUEST}; ! weft status | grep 'former program'"))
+        .await
+        .map(drop)
+}
+
+async fn hang_engine(host: &SystemdHost) -> anyhow::Result<()> {
+    host.shell("kill -STOP $(cat /run/docker.pid)", &[]).await?;
+
+    host.until("weft doctor | grep 'engine runs, but has not answered'")
+        .await?;
+
+    host.shell("kill -CONT $(cat /run/docker.pid)", &[]).await?;
+    host.until("weft doctor | grep 'engine *not checked.*to the outside'")
+        .await
+        .map(drop)
+}
+
+async fn remove_and_install(host: &SystemdHost) -> anyhow::Result<()> {
+    let second_name = "docker network create --driver weft --ipam-driver weft --ipam-opt weft.network=app --internal quiet
+        docker run --name job --network quiet box true";
+    host.shell(second_name, &[]).await?;
+
+    let script = format!("dpkg --remove weft; {INSTALL}; docker restart web");
+    host.shell(&script, &[]).await?;
+
+    host.until(REQUEST).await?;
+    host.shell("docker start --attach job", &[]).await.map(drop)
+}
+
+/// The host has lost its data directory, and boots while its seed is unreachable. Docker still has Weft's networks.
+async fn join_again_late(host: &mut SystemdHost, cluster: &Cluster) -> anyhow::Result<()> {
+    let script = r#"systemctl stop docker weft; rm -r /var/lib/weft; echo 'name = "again"' >>/etc/weft.toml
+        systemctl reboot --no-block"#;
+    cluster.underlay()?.plug(0, false)?;
+
+    host.shell(script, &[]).await?;
+    host.complete_reboot().await?;
+
+    host.until("docker exec other true").await?;
+    cluster.underlay()?.plug(0, true)?;
+    host.until(REQUEST).await.map(drop)
+}
+
+/// The settings are invalid, the data directory is a mount point, and the administrator has forbidden packages to stop services.
+async fn purge(host: &SystemdHost) -> anyhow::Result<()> {
+    let script = r"echo 'typo = 1' >>/etc/weft.toml; mount --bind /var/lib/weft /var/lib/weft
+        printf '#!/bin/sh\nexit 101\n' | install /dev/stdin /usr/sbin/policy-rc.d
+        dpkg --purge weft || true";
+    let printed = host.shell(script, &[]).await?;
+    let remedy = printed
+        .split_once("purge again: ")
+        .and_then(|(_, rest)| rest.lines().next());
+
+    host.shell(remedy.context(printed.clone())?, &[]).await?;
+
+    host.shell("umount /var/lib/weft; rmdir /var/lib/weft", &[])
         .await
         .map(drop)
 }
