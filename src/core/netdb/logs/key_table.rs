@@ -48,7 +48,8 @@ pub(crate) struct KeyTable {
     /// A hash table instead of a tree: most of the time to apply a log entry was spent loading keys for comparisons.
     /// The order is unspecified. Copies share the table until one of them changes it.
     index: Arc<HashTable<(u32, KeySlot)>>,
-    places: SortedKeys,
+    /// Shared with the lists that are being read. A clone for each list would cost time for each page of keys.
+    places: Arc<SortedKeys>,
 }
 
 impl KeyTable {
@@ -56,7 +57,7 @@ impl KeyTable {
         Self {
             seed: HashSeed(seed),
             index: Arc::default(),
-            places: SortedKeys::default(),
+            places: Arc::default(),
         }
     }
 
@@ -77,7 +78,7 @@ impl KeyTable {
         if let Some(place) = self.find(hash, key) {
             return InsertResult::Existing(place, version);
         }
-        let place = self.places.insert(KeyRecord {
+        let place = Arc::make_mut(&mut self.places).insert(KeyRecord {
             table: key.0,
             key: Key::new(key.1).expect("length was checked on receipt"),
             versions: KeyVersions::One(version),
@@ -107,20 +108,20 @@ impl KeyTable {
     }
 
     pub(crate) fn versions_mut(&mut self, place: KeySlot) -> &mut KeyVersions {
-        self.places.versions_mut(place)
+        Arc::make_mut(&mut self.places).versions_mut(place)
     }
 
     pub(crate) fn get(&self, key: (TableId, &[u8])) -> Option<&KeyRecord> {
         self.find(self.hash(key), key).map(|place| self.at(place))
     }
 
-    pub(crate) fn sorted(&self) -> &SortedKeys {
+    pub(crate) fn sorted(&self) -> &Arc<SortedKeys> {
         &self.places
     }
 
     /// Removes a key. Its slot may be reused.
     pub(crate) fn remove(&mut self, place: KeySlot) {
-        if let Some(stored) = self.places.remove(place) {
+        if let Some(stored) = Arc::make_mut(&mut self.places).remove(place) {
             let hash = self.hash((stored.table, stored.key.as_bytes()));
             let index = Arc::make_mut(&mut self.index);
             if let Ok(found) = index.find_entry(widen_hash(hash), |(_, other)| *other == place) {
@@ -182,6 +183,19 @@ mod tests {
             .map(|stored| stored.key.as_bytes().to_vec())
             .collect();
         assert_eq!(keys, [b"a", b"c"]);
+    }
+
+    #[test]
+    fn lists_share_the_keys_until_the_next_change() {
+        let mut table = KeyTable::new(1);
+        first(&mut table, b"a");
+        let lists = [table.sorted().clone(), table.sorted().clone()];
+
+        first(&mut table, b"b");
+
+        assert!(Arc::ptr_eq(&lists[0], &lists[1]));
+        let counts = [&lists[0], table.sorted()].map(|keys| keys.starting_at(0, b"").count());
+        assert_eq!(counts, [1, 2]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! A copy of the entries of one network, which another thread can list while the node continues.
 
+use std::sync::Arc;
+
 use super::{LogId, sorted_keys::SortedKeys, tables::Tables};
 use crate::{
     model::{Key, Mutated, NetworkId, NodeId, TableName},
@@ -12,7 +14,7 @@ use crate::{
 pub struct NetworkListing {
     pub(super) network: NetworkId,
     pub(super) me: NodeId,
-    pub(super) keys: SortedKeys,
+    pub(super) keys: Arc<SortedKeys>,
     pub(super) tables: Tables,
     /// By the slot of the log.
     pub(super) shown_logs: Vec<Option<LogId>>,
