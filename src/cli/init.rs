@@ -14,13 +14,15 @@ use weft_core::{
 };
 use weft_daemon::{
     config::{Config, HostDefaults, PORT},
-    founding::{certificate_lifetime, init_cluster, open, write_token_or_clear},
+    founding::{
+        certificate_lifetime, ignore_configured_token, init_cluster, open, write_token_or_clear,
+    },
 };
 
 use super::{
     args::{GlobalArgs, InitArgs},
     error::CliError,
-    output::Output,
+    output::{Output, print_notice},
     secret_file::check_token_file,
 };
 
@@ -68,7 +70,8 @@ pub(super) async fn run(
     let pools = (pools != DefaultPools::default()).then_some(Action::SetPools(pools));
     let encryption = args.encrypted.then_some(Action::EncryptByDefault);
     let settings = pools.into_iter().chain(encryption).collect();
-    let (identity, token) = init_cluster(&store, config.name, (life, settings)).await?;
+    let (mut identity, token) = init_cluster(&store, config.name.clone(), (life, settings)).await?;
+    ignore_configured_token(&store, &config, &mut identity)?;
     write_token_or_clear(&store, config.token_file.as_deref(), &token)?;
     let founded = InitReport {
         cluster: identity.cluster,
@@ -77,30 +80,27 @@ pub(super) async fn run(
         data_dir: &config.data_dir,
         token: token.to_string(),
     };
-    let has_token = config.token.is_some();
-    output.answer(&founded, |founded| {
-        show(founded, file.as_deref(), has_token)
-    })?;
+    output.answer(&founded, |founded| show(founded, file.as_deref()))?;
+    if config.token.is_some() && !output.is_json() {
+        print_notice(
+            "the settings `token` and `join` belong to another cluster: you can remove them",
+        );
+    }
     Ok(())
 }
 
-fn show(founded: &InitReport<'_>, file: Option<&Path>, has_token: bool) -> String {
-    let start = if has_token {
-        "remove the settings `token` and `join`, which belong to another cluster; then start it"
-    } else {
-        "start it"
-    };
+fn show(founded: &InitReport<'_>, file: Option<&Path>) -> String {
     let is_of_service = file.is_none_or(|file| file == Path::new("/etc/weft.toml"))
         && founded.data_dir == Path::new("/var/lib/weft");
     if is_of_service && super::service_unit::is_installed() {
         return format!(
-            "cluster {} is initialised; {} is its first node\n\n{start}:\n  systemctl enable --now weft\n\nthen add these lines to /etc/weft.toml on other hosts, and start them in the same way:\n  join = [\"HOST\"]\n  token = \"{}\"\n\nwhere HOST is this host",
+            "cluster {} is initialised; {} is its first node\n\nstart it:\n  systemctl enable --now weft\n\nthen add these lines to /etc/weft.toml on other hosts, and start them in the same way:\n  join = [\"HOST\"]\n  token = \"{}\"\n\nwhere HOST is this host",
             founded.cluster, founded.name, founded.token
         );
     }
     let file = file.map(|file| format!(" --config {}", file.display()));
     format!(
-        "cluster {} is initialised; {} is its first node\n\n{start}:\n  weft up --data-dir {}{}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
+        "cluster {} is initialised; {} is its first node\n\nstart it:\n  weft up --data-dir {}{}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
         founded.cluster,
         founded.name,
         founded.data_dir.display(),

@@ -20,7 +20,7 @@ use weft_raft::{
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{
     clock,
-    trust::{Ca, CertifiedName, JoinToken, NodeKey, VALID_FOR},
+    trust::{Ca, CertifiedName, Credentials, JoinToken, NodeKey, VALID_FOR},
 };
 
 use super::DaemonError;
@@ -84,6 +84,25 @@ pub async fn init_cluster(
     store.mark_as_original()?;
     store.set_identity(&identity)?;
     Ok((identity, token))
+}
+
+/// Makes later starts of a new cluster's first node ignore the configured token. A host that has left a cluster keeps its token in
+/// the settings, and would otherwise refuse to start.
+#[doc(hidden)]
+pub fn ignore_configured_token(
+    store: &Store,
+    config: &Config,
+    identity: &mut NodeIdentity,
+) -> Result<(), DaemonError> {
+    let configured = config.token.as_ref();
+    let Some(token) = configured.and_then(|token| token.0.parse::<JoinToken>().ok()) else {
+        return Ok(());
+    };
+    let mut credentials =
+        Credentials::from_bytes(&identity.credentials).map_err(anyhow::Error::from)?;
+    credentials.anchors.former.push(token.ca_digest);
+    identity.credentials = credentials.to_bytes();
+    Ok(store.set_identity(identity)?)
 }
 
 /// Issues the certificate of this node, and returns its credentials as they are stored.
@@ -179,7 +198,6 @@ pub fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
 mod tests {
     use weft_api::http::pools::to_default_pools;
     use weft_raft::Recovery;
-    use weft_transport::trust::Credentials;
 
     use super::*;
 

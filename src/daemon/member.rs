@@ -85,8 +85,9 @@ impl LocalMember {
             }
             None if may_found => {
                 let terms = (founding::certificate_lifetime(config), Vec::new());
-                let (identity, token) =
+                let (mut identity, token) =
                     founding::init_cluster(store, config.name.clone(), terms).await?;
+                founding::ignore_configured_token(store, config, &mut identity)?;
                 tracing::info!(cluster = %identity.cluster, "initialised a new cluster");
                 founding::write_token_or_clear(store, config.token_file.as_deref(), &token)?;
                 identity
@@ -235,7 +236,7 @@ fn token_to_join_again(
     };
     if node.credentials.anchors.former.contains(&token.ca_digest) {
         tracing::warn!(
-            "the token belongs to a previous CA and is ignored; `weft token` on a member shows the current one"
+            "the token belongs to a previous CA or cluster, and is ignored; `weft token` on a member shows the current one"
         );
         return Ok(None);
     }
