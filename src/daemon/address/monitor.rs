@@ -66,13 +66,36 @@ struct ReachabilityEvidence {
     last_question: Option<Instant>,
     /// Whether this node had tunnels at that time.
     has_tunnels: bool,
-    last_presence: Instant,
-    /// Whether the host has had the address since the start.
-    was_present: bool,
+    presence: AddressPresence,
     /// The last better address at which a member has not reached this node, and the time.
     refused: Option<(IpAddr, Instant)>,
     log: RetryLog,
     turn: usize,
+}
+
+/// Whether the host has the advertised address.
+struct AddressPresence {
+    last_seen: Instant,
+    /// Whether the host has had the address since the start.
+    was_present: bool,
+}
+
+impl AddressPresence {
+    fn new(now: Instant) -> Self {
+        Self {
+            last_seen: now,
+            was_present: false,
+        }
+    }
+
+    /// Returns for how long the address has been missing. It is zero for a present address, however long a starved node needs for
+    /// the rest of its check.
+    fn observe(&mut self, is_present: bool, now: Instant) -> Duration {
+        if is_present {
+            (self.last_seen, self.was_present) = (now, true);
+        }
+        now - self.last_seen
+    }
 }
 
 /// Result of a check.
@@ -95,8 +118,7 @@ impl AddressMonitor {
             last_datagram: now,
             last_question: None,
             has_tunnels: false,
-            last_presence: now,
-            was_present: false,
+            presence: AddressPresence::new(now),
             refused: None,
             log: RetryLog::default(),
             turn: 0,
@@ -190,18 +212,15 @@ impl AddressMonitor {
         // Members still send datagrams to a former address of this node. Therefore a datagram is no evidence for an
         // advertised address that this host does not have.
         let has_address = is_own(self.advertised.address.ip());
-        evidence.was_present |= has_address;
+        let missing = evidence.presence.observe(has_address, Instant::now());
         if datagrams != evidence.datagrams && has_address {
             if evidence.datagrams == 0 {
                 let address = self.advertised.address;
                 tracing::info!(%address, "other members reach this node at its address");
             }
             evidence.datagrams = datagrams;
-            (evidence.last_datagram, evidence.last_presence) = (Instant::now(), Instant::now());
+            evidence.last_datagram = Instant::now();
             return Ok(AddressFinding::Good);
-        }
-        if has_address {
-            evidence.last_presence = Instant::now();
         }
         let plan = self.handle.path_plan().borrow().clone();
         let has_tunnels = plan.tunnels.values().any(TunnelPlan::is_needed);
@@ -227,7 +246,7 @@ impl AddressMonitor {
                 evidence.has_tunnels = has_tunnels;
                 self.ask(member, has_tunnels).await
             }
-            None => self.check_alone(evidence, has_address).await,
+            None => self.check_alone(evidence, missing).await,
         }
     }
 
@@ -286,7 +305,7 @@ impl AddressMonitor {
     async fn check_alone(
         &self,
         evidence: &ReachabilityEvidence,
-        has_address: bool,
+        missing: Duration,
     ) -> Result<AddressFinding, Stopped> {
         let address = self.advertised.address.ip();
         let is_other = |ip: &IpAddr| *ip != address && is_own(*ip);
@@ -295,11 +314,10 @@ impl AddressMonitor {
         {
             return Ok(AddressFinding::Move(called));
         }
-        let missing = evidence.last_presence.elapsed();
-        // On a starved node, that much time can pass within one check.
-        if !has_address && missing > CHECK_EVERY * 2 && !self.advertised.may_be_translated() {
+        if missing > CHECK_EVERY * 2 && !self.advertised.may_be_translated() {
             // After a start without the address, there is no reason to wait for its return.
-            let may_move = self.is_automatic() && (missing > MISSING_MAX || !evidence.was_present);
+            let may_move =
+                self.is_automatic() && (missing > MISSING_MAX || !evidence.presence.was_present);
             if !may_move {
                 return Ok(self.missing());
             }
@@ -369,4 +387,20 @@ impl AddressMonitor {
 fn problem(message: String, remedy: String) -> AddressFinding {
     let fault = FaultCode::OwnAddress.problem(FaultSubject::ThisNode, message);
     AddressFinding::Faulty(fault.with_remedy(": ", remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn present_address_is_not_missing_after_a_pause_of_the_daemon() {
+        let start = Instant::now();
+        let mut presence = AddressPresence::new(start);
+
+        let after_pause = presence.observe(true, start + MISSING_MAX);
+        let after_removal = presence.observe(false, start + MISSING_MAX + CHECK_EVERY);
+
+        assert_eq!((after_pause, after_removal), (Duration::ZERO, CHECK_EVERY));
+    }
 }
