@@ -15,6 +15,15 @@ const START_CONTAINERS: &str =
     echo hello >box/index.html; tar -C box -c . | docker import - box
     docker run --detach --restart always --init --network app --name web box httpd -f -h /
     docker run --detach --restart always --init --name other box sleep inf";
+const START_WITH_PODMAN: &str = r#"mkdir -p /usr/local/libexec/netavark; ln -s /usr/bin/weft /usr/local/libexec/netavark/weft
+    printf '[containers]\ndefault_ulimits = []\npids_limit = 0\n[engine]\nruntime = "runc"\n' >/etc/containers/containers.conf
+    printf '[storage]\ndriver = "vfs"\nrunroot = "/run/containers"\ngraphroot = "/var/lib/containers"\n' >/etc/containers/storage.conf
+    tar -C box -c . | podman import --quiet --change 'ENV PATH=/bin' - box
+    systemctl enable --now podman-restart; podman network create --driver weft app
+    podman run --detach --restart always --stop-signal KILL --cap-add NET_RAW --network app --name pod box sleep inf"#;
+const REMOVE_FROM_PODMAN: &str =
+    "podman rm --force pod; podman network rm app; rm -r /usr/local/libexec/netavark
+    ! weft endpoint ls | grep pod";
 const REQUEST: &str = "docker exec web ping -c 1 -W 1 far";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,9 +48,12 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
     host.until("docker network inspect app").await?;
     host.shell(START_CONTAINERS, &[]).await?;
     host.until(REQUEST).await?;
+    host.shell(START_WITH_PODMAN, &[]).await?;
     host.shell("systemctl reboot --no-block", &[]).await?;
     host.complete_reboot().await?;
     host.until(REQUEST).await?;
+    host.until("podman exec pod ping -c 1 -W 1 far").await?;
+    host.shell(REMOVE_FROM_PODMAN, &[]).await?;
 
     upgrade(&host).await?;
     hang_engine(&host).await?;
@@ -50,6 +62,7 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
     purge(&host).await?;
 
     host.shell("docker rm --force web other job", &[]).await?;
+    purge_while_docker_is_stopped(&host).await?;
     let after = host.shell(STATE, &[]).await?;
     let states = [("BEFORE", &*before), ("AFTER", &*after)];
     host.shell(r#"diff <(echo "$BEFORE") <(echo "$AFTER")"#, &states)
@@ -136,17 +149,21 @@ async fn leave(host: &SystemdHost) -> anyhow::Result<()> {
 /// A host that has joined keeps its token in the settings.
 async fn init_with_an_old_token(host: &SystemdHost, cluster: &Cluster) -> anyhow::Result<()> {
     let token = cluster[0].client().token().await?.token;
-    let script = r#"echo "token = \"$TOKEN\"" >>/etc/weft.toml
-        weft init | grep 'remove the settings `token`'
-        systemctl restart weft || true"#;
+    let settings = format!("join = [\"{}\"]\ntoken = \"{token}\"", cluster[0].address());
+    let script = r#"cp /etc/weft.toml original; echo "$SETTINGS" >>/etc/weft.toml
+        weft init | grep systemctl | sh -e; weft network create alone"#;
 
-    host.shell(script, &[("TOKEN", &token)]).await?;
+    host.shell(script, &[("SETTINGS", &settings)]).await?;
 
-    host.until("weft doctor | grep 'has ended.*remove the settings `token`'")
+    host.until("docker network inspect alone; weft status --check")
         .await?;
-    host.shell("systemctl stop weft; sed -i '$d' /etc/weft.toml", &[])
-        .await
-        .map(drop)
+    cluster[0].run_line("status --check").await?.done()?;
+    host.shell(
+        "weft leave --force; systemctl stop weft; cp original /etc/weft.toml",
+        &[],
+    )
+    .await
+    .map(drop)
 }
 
 /// The host boots while its seed is unreachable.
@@ -257,4 +274,28 @@ async fn purge(host: &SystemdHost) -> anyhow::Result<()> {
     host.shell("umount /var/lib/weft; rmdir /var/lib/weft", &[])
         .await
         .map(drop)
+}
+
+async fn purge_while_docker_is_stopped(host: &SystemdHost) -> anyhow::Result<()> {
+    let script = format!(
+        "rm /usr/sbin/policy-rc.d; {INSTALL}; weft init; systemctl start weft; weft network create last"
+    );
+    host.shell(&script, &[]).await?;
+    host.until("docker network inspect last").await?;
+    let script = "docker run --name idle --network last box true; systemctl stop docker.socket docker; dpkg --purge weft";
+    let printed = host.shell(script, &[]).await?;
+    let remedy = printed
+        .split_once("To remove them: ")
+        .and_then(|(_, rest)| rest.lines().next());
+
+    host.shell(remedy.context(printed.clone())?, &[]).await?;
+
+    let script = "docker rm idle; systemctl restart docker
+        journalctl _SYSTEMD_INVOCATION_ID=$(systemctl show --value --property InvocationID docker)";
+    let log = host.shell(script, &[]).await?;
+    ensure!(
+        log.contains("API listen") && !log.contains("locate plugin"),
+        "{log}"
+    );
+    Ok(())
 }
