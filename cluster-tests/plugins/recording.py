@@ -37,11 +37,18 @@ def join(request):
     return reply | {"Gateway": gateways[request["NetworkID"]]}
 
 
+def request_pool(request):
+    pool = request["Pool"] or "0.0.0.0/0"
+    return {"PoolID": pool, "Pool": pool}
+
+
 def request_address(request):
+    """Returns host routes in one subnet."""
     pool = ipaddress.ip_network(request["PoolID"])
     address = request["Address"] or next(host for host in map(str, pool.hosts()) if host not in used)
     used.add(address)
-    return {"Address": f"{address}/{pool.prefixlen}"}
+    length = 32 if address.startswith("10.90.") else pool.prefixlen
+    return {"Address": f"{address}/{length}"}
 
 
 def release_address(request):
@@ -57,7 +64,7 @@ HANDLERS = {
     "NetworkDriver.Join": join,
     "IpamDriver.GetCapabilities": lambda _: {"RequiresMACAddress": True},
     "IpamDriver.GetDefaultAddressSpaces": lambda _: {"LocalDefaultAddressSpace": "l", "GlobalDefaultAddressSpace": "g"},
-    "IpamDriver.RequestPool": lambda request: {"PoolID": request["Pool"], "Pool": request["Pool"]},
+    "IpamDriver.RequestPool": request_pool,
     "IpamDriver.RequestAddress": request_address,
     "IpamDriver.ReleaseAddress": release_address,
 }

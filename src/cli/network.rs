@@ -12,6 +12,7 @@ use weft_api::{
 };
 use weft_controller::is_warning_of_network;
 use weft_core::{
+    keys::IPAM_AUXILIARY,
     model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
     overlay::{is_encrypted, set_encrypted},
     services::{hosts::HOSTS_OPTION, labels::LABELS_OPTION},
@@ -50,7 +51,8 @@ pub(super) async fn run(
             ipam_driver,
             ipam_options,
         } => {
-            let subnets = subnet_requests((&subnets, &gateways), &ranges, &reserved)?;
+            let addresses = Vec::from_iter(reserved.iter().map(|(_, address)| *address));
+            let subnets = subnet_requests((&subnets, &gateways), &ranges, &addresses)?;
             let options = ipam_options.into_iter().collect();
             let mut requested = CreateNetwork {
                 name,
@@ -60,6 +62,12 @@ pub(super) async fn run(
                 ipam: ipam_driver.map(|driver| CreateIpam { driver, options }),
                 ipv6,
             };
+            if requested.driver.as_str() != "overlay" {
+                let names = reserved.into_iter();
+                let names =
+                    names.map(|(name, address)| (format!("{IPAM_AUXILIARY}{address}"), name));
+                requested.options.extend(names);
+            }
             if encrypted {
                 request_encryption(&mut requested)?;
             }

@@ -1,4 +1,5 @@
-//! A plugin gets the same calls from Weft as from Docker: the same methods in the same order, with the same fields and types.
+//! A plugin gets the same calls from Weft as from Docker: the same methods in the same order, with the same fields and types, and
+//! with the same subnets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +9,7 @@ use std::{
 
 use anyhow::Context;
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::{WEFT, until_driver};
@@ -18,8 +19,8 @@ const PLUGIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/plugins/recording.py"
 const NETWORKS: [&str; 4] = [
     "--subnet 10.88.0.0/24",
     "--subnet 10.88.0.0/24 --internal",
-    "--subnet 10.88.0.0/24 --ipv6 --subnet fd00:88::/64",
-    "--subnet 10.88.0.0/24 --ip-range 10.88.0.0/25 --ipam-driver recording --ipam-opt zone=a",
+    "--subnet 10.88.0.0/24 --ipv6 --subnet fd00:88::/64 --aux-address router=10.88.0.9 --aux-address router6=fd00:88::9",
+    "--subnet 10.88.0.0/24 --ip-range 10.88.0.0/25 --ipam-driver recording --ipam-opt zone=a --aux-address nas=10.88.0.9",
 ];
 /// Calls that change no state, and so may come at any time. Only Docker makes the first: it shows the response in `docker inspect`.
 const QUERIES: [&str; 5] = [
@@ -45,6 +46,8 @@ struct RecordedCalls {
     methods: BTreeMap<String, Vec<String>>,
     /// Each field of each method, with its type.
     fields: BTreeSet<String>,
+    /// The fields of the subnets in CreateNetwork, with their values.
+    subnets: BTreeSet<String>,
     sandbox: String,
 }
 
@@ -97,6 +100,7 @@ async fn plugin_gets_the_same_calls_from_weft_as_from_docker() -> anyhow::Result
             missing.is_empty() && added.is_empty(),
             "{options}: missing {missing:#?}, added {added:#?}"
         );
+        assert_eq!(weft.subnets, docker.subnets, "{options}");
         assert_eq!(weft.sandbox, sandbox);
     }
     host.shell("umount sandbox", &[]).await?;
@@ -104,13 +108,13 @@ async fn plugin_gets_the_same_calls_from_weft_as_from_docker() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, Docker and python3"]
+#[ignore = "needs root, Docker, Podman and python3"]
 async fn endpoints_keep_one_link_with_the_mac_address_of_the_plugin() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 1).await?;
     engines.start_weft().await?;
     let host = &engines.hosts()[0];
     let _plugin = start_plugin(host).await?;
-    let create = "network create app --driver recording --subnet 10.89.0.0/24";
+    let create = "network create app --driver recording --subnet 10.89.0.0/24 --ipv6";
     host.weft(&Vec::from_iter(create.split(' ')))
         .await?
         .done()?;
@@ -124,6 +128,9 @@ async fn endpoints_keep_one_link_with_the_mac_address_of_the_plugin() -> anyhow:
     host.weft(&join).await?.done()?;
     let run = format!("run --detach --name box --network app --stop-signal KILL {IMAGE} sleep 900");
     host.docker(&Vec::from_iter(run.split(' '))).await?.done()?;
+    host.install_podman().await?;
+    let script = "podman network create --driver weft app; podman run --detach --name pod --network app box sleep 900";
+    host.podman(script, "").await?;
     let fixed = format!("run --rm --network app --mac-address 02:00:00:00:00:09 {IMAGE} sh -c :");
     let refused = host.docker(&Vec::from_iter(fixed.split(' '))).await?;
     assert!(
@@ -137,12 +144,12 @@ async fn endpoints_keep_one_link_with_the_mac_address_of_the_plugin() -> anyhow:
     host.until_up().await?;
 
     let calls = until(
-        "both joins are repeated, and their links are deleted",
+        "all joins are repeated, and their links are deleted",
         async || {
             let calls = fs::read_to_string(host.directory().join("calls"))?;
             let links = host.shell("ip -brief link", &[]).await?;
-            let is_done = calls.matches("NetworkDriver.Join").count() == 4
-                && links.matches("out").count() == 2;
+            let is_done = calls.matches("NetworkDriver.Join").count() == 6
+                && links.matches("out").count() == 3;
             Ok(
                 match is_done && host.weft(&["status", "--check"]).await?.done().is_ok() {
                     true => Observation::Satisfied(calls),
@@ -160,7 +167,9 @@ async fn endpoints_keep_one_link_with_the_mac_address_of_the_plugin() -> anyhow:
         .shell("ip -brief link; nsenter --net=sandbox ip link", &[])
         .await?;
     let of_container = host.docker(&["exec", "box", "ip", "link"]).await?.stdout;
-    for links in [of_endpoint, of_container] {
+    let script = "podman exec pod ip link; podman rm --force --time 0 pod >/dev/null";
+    let of_podman = host.podman(script, "").await?;
+    for links in [of_endpoint, of_container, of_podman] {
         assert!(
             links.contains("ee:ee:ee:ee:ee:ee") && !links.contains("rec"),
             "{links}"
@@ -168,6 +177,28 @@ async fn endpoints_keep_one_link_with_the_mac_address_of_the_plugin() -> anyhow:
     }
     host.docker(&["rm", "--force", "box"]).await?.done()?;
     host.shell("umount sandbox", &[]).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and python3"]
+async fn reply_of_an_ipam_plugin_that_cannot_be_used_as_written_is_named() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+    let host = &engines.hosts()[0];
+    let _plugin = start_plugin(host).await?;
+    let create = ["network", "create", "app", "--ipam-driver", "recording"];
+
+    let without_subnet = host.weft(&create).await?;
+    host.weft(&[&create[..], &["--subnet", "10.90.0.0/24"]].concat())
+        .await?
+        .done()?;
+    let endpoint = host.weft(&["endpoint", "create", "app", "web"]).await?;
+
+    without_subnet.refused(2, &["length /0", "name a subnet"])?;
+    assert!(endpoint.done()?.contains("10.90.0.2/24"), "{endpoint:?}");
+    let log = host.logged();
+    assert_eq!(log.matches("another prefix length").count(), 1, "{log}");
     engines.end()
 }
 
@@ -223,6 +254,15 @@ async fn take_calls(host: &EngineHost) -> anyhow::Result<RecordedCalls> {
                 .push(name.to_owned());
         }
         add_fields(&mut calls.fields, method, &call["request"]);
+        for family in ["IPv4Data", "IPv6Data"] {
+            let subnet = call["request"]["body"][family][0].as_object();
+            // The built-in allocators have their own names.
+            let is_compared =
+                |value: &Value| ![json!({}), json!("weft"), json!("LocalDefault")].contains(value);
+            let fields = subnet.into_iter().flatten();
+            let fields = fields.filter(|(_, value)| is_compared(value));
+            (calls.subnets).extend(fields.map(|(name, value)| format!("{name}: {value}")));
+        }
         if let Some(sandbox) = call["request"]["body"]["SandboxKey"].as_str() {
             sandbox.clone_into(&mut calls.sandbox);
         }

@@ -42,7 +42,7 @@ Examples:
         ranges: Vec<Prefix>,
         /// Reserve an address that an external device uses (repeatable)
         #[arg(long = "aux-address", value_name = "[NAME=]IP", value_parser = auxiliary, requires = "subnets")]
-        reserved: Vec<IpAddr>,
+        reserved: Vec<(String, IpAddr)>,
         /// Also allocate an IPv6 subnet [default: a /64 from the cluster's own prefix, unless --subnet names one]
         #[arg(long)]
         ipv6: bool,
@@ -382,11 +382,10 @@ fn prefix(text: &str) -> Result<Prefix, String> {
     })
 }
 
-fn auxiliary(text: &str) -> Result<IpAddr, String> {
-    let address = text
-        .rsplit_once('=')
-        .map_or(text, |(_name, address)| address);
-    let parsed = address.parse();
+/// An address without a name is its own name.
+fn auxiliary(text: &str) -> Result<(String, IpAddr), String> {
+    let (name, address) = text.rsplit_once('=').unwrap_or((text, text));
+    let parsed = address.parse().map(|address| (name.to_owned(), address));
     parsed.map_err(|error| format!("{error}: expected an address, for example router=10.7.0.9"))
 }
 

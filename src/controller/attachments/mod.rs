@@ -292,7 +292,8 @@ impl NetworkAttachments {
                 .access(move |store| store.put_network_intent((NetworkIntent::SetUp, id), &name))
                 .await?;
         }
-        let record = for_driver(encryption::pin(&self.store, network.clone()).await?);
+        let record = encryption::pin(&self.store, network.clone()).await?;
+        let record = for_driver(record, driver.address().is_some());
         if is_update {
             driver.update_network(&record).await?;
         }

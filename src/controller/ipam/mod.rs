@@ -1,7 +1,7 @@
 //! Networks with an external IPAM driver. It allocates pools and addresses instead of the leader and the node's blocks.
 //!
 //! All nodes need its parameters, so they are stored in the network's options with the prefix `weft.ipam.`. The leader ignores
-//! these options, and the network driver does not receive them.
+//! these options, and the network driver does not receive them as options.
 //!
 //! If a driver requires it (`RequiresRequestReplay`), Weft repeats the requests for a network's pool, its gateway and the addresses
 //! of this node before the first use: on nodes that did not create the network, and after a restart of the driver.
@@ -12,8 +12,8 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use weft_core::{
     keys::{
-        ALLOCATION_REASON, ALLOCATION_STAGE, IPAM, IPAM_DRIVER, IPAM_OPTION, IPAM_POOL, IPAM_RANGE,
-        IPAM_RESERVED, IPAM_SPACE,
+        ALLOCATION_REASON, ALLOCATION_STAGE, IPAM, IPAM_AUXILIARY, IPAM_DRIVER, IPAM_OPTION,
+        IPAM_POOL, IPAM_RANGE, IPAM_RESERVED, IPAM_SPACE,
     },
     model::{EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet},
 };
@@ -154,9 +154,11 @@ impl NetworkIpam {
     }
 }
 
-/// Returns the network record without Weft's own options, for the network's driver.
-pub(super) fn for_driver(mut network: NetworkRecord) -> NetworkRecord {
-    network.options.retain(|name, _| !is_own(name));
+/// Returns the network record without Weft's own options, for the network's driver. The client of a plugin needs those with the
+/// address space and the auxiliary addresses, which it sends with each subnet.
+pub(super) fn for_driver(mut network: NetworkRecord, is_plugin: bool) -> NetworkRecord {
+    let is_subnet_data = |name: &str| name == IPAM_SPACE || name.starts_with(IPAM_AUXILIARY);
+    (network.options).retain(|name, _| !is_own(name) || (is_plugin && is_subnet_data(name)));
     network
 }
 

@@ -194,6 +194,7 @@ impl NetworkAllocators {
         allocator: &dyn NetworkAllocator,
         network: &NetworkRecord,
     ) -> Result<BTreeMap<String, String>, ControllerError> {
+        let is_plugin = allocator.address().is_some();
         let raft = &self.raft;
         let others: Vec<NetworkRecord> = raft.read(|state| {
             let all = state.networks().values();
@@ -205,11 +206,11 @@ impl NetworkAllocators {
             .filter(|other| !allocator.holds(other.id))
         {
             self.store_allocation_intent(&other).await?;
-            allocator.restore(&for_driver(other)).await?;
+            allocator.restore(&for_driver(other, is_plugin)).await?;
         }
         self.store_allocation_intent(network).await?;
-        let answered = allocator.allocate(&for_driver(network.clone())).await;
-        Ok(answered?)
+        let network = for_driver(network.clone(), is_plugin);
+        Ok(allocator.allocate(&network).await?)
     }
 
     async fn store_allocation_intent(

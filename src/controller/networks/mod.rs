@@ -139,8 +139,10 @@ impl Networks {
             .registry
             .get(&request.driver, self.context.now())
             .await?;
-        check_options(&request.options)?;
-        driver.check_options(&request.options)?;
+        let mut options = request.options.clone();
+        options.retain(|name, _| !name.starts_with(weft_core::keys::IPAM_AUXILIARY));
+        check_options(&options)?;
+        driver.check_options(&options)?;
         if is_internal(&request.options)
             && let Err(older) = self.members.check_versions(INTERNAL_SINCE).await
         {

@@ -151,16 +151,15 @@ impl Networks {
     ) -> Result<(), ControllerError> {
         // Continue even if the network is not ready: the update may revert one that the driver cannot apply.
         self.context.until_ready(before.id).await;
-        let (network, options) = (
-            for_driver(before.clone()),
-            for_driver(after.clone()).options,
-        );
         let driver = self
             .registry
-            .get(&network.driver, self.context.now())
+            .get(&before.driver, self.context.now())
             .await?;
+        let is_plugin = driver.address().is_some();
+        let network = for_driver(before.clone(), is_plugin);
+        let options = for_driver(after.clone(), is_plugin).options;
         driver.check_update(&network, &options).await?;
-        if driver.address().is_some() {
+        if is_plugin {
             self.members
                 .check_capability(PLUGIN_UPDATE_CAPABILITY)
                 .await?;

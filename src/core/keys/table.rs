@@ -101,6 +101,8 @@ keys! {
         IPAM_RANGE = "weft.ipam.range." in NetworkOption;
         /// The reserved addresses of each pool.
         IPAM_RESERVED = "weft.ipam.reserved." in NetworkOption;
+        /// Precedes a reserved address. Its value is the name that the network's plugin receives.
+        IPAM_AUXILIARY = "weft.ipam.auxiliary." in NetworkOption;
         /// Precedes each of its options.
         IPAM_OPTION = "weft.ipam.option." in NetworkOption;
         /// A Docker network that only keeps bridges out of a subnet.

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::PoisonError,
+    sync::{Once, PoisonError},
 };
 
 use futures_util::future::BoxFuture;
@@ -36,6 +36,7 @@ pub struct RemoteIpam {
     capability: IpamCapability,
     spaces: Spaces,
     reserved: Mutex<BTreeSet<String>>,
+    length_warning: Once,
 }
 
 #[derive(Default, Deserialize)]
@@ -123,6 +124,7 @@ impl RemoteIpam {
                 global: spaces.global_default_address_space,
             },
             reserved: Mutex::default(),
+            length_warning: Once::new(),
         })
     }
 
@@ -187,28 +189,40 @@ impl RemoteIpam {
                 pool: pool.id.clone(),
             });
         }
-        let (wrong, address) = match reply.address.parse::<IpNet>().map(|given| given.addr()) {
+        let (wrong, address) = match reply.address.parse::<IpNet>() {
             Err(error) => {
                 // Release the address as the plugin wrote it, without the prefix length. The plugin may understand it.
                 let meant = reply.address.split('/').next().unwrap_or_default();
                 (format!("{:?}: {error}", reply.address), meant.to_owned())
             }
-            Ok(given) => match (request.address, pool.prefix.0.contains(&given)) {
-                (Some(wanted), _) if wanted != given => {
+            Ok(prefix) => match (request.address, prefix.addr()) {
+                (Some(wanted), given) if wanted != given => {
                     let wrong = format!("it returned {given} when asked for {wanted}");
                     (wrong, given.to_string())
                 }
-                (_, false) => {
+                (_, given) if !pool.prefix.0.contains(&given) => {
                     let wrong = format!("{given} is not in its pool {}", pool.prefix);
                     (wrong, given.to_string())
                 }
-                (_, true) => return Ok(given),
+                (_, given) => {
+                    self.warn_about_other_length(prefix, pool);
+                    return Ok(given);
+                }
             },
         };
         let pool = &pool.id;
         self.release("ReleaseAddress", &ReleaseAddress { pool, address })
             .await;
         Err(self.protocol_error("RequestAddress", &wrong))
+    }
+
+    /// Docker would use the plugin's prefix length. Plugins for earlier releases rely on that of the pool.
+    fn warn_about_other_length(&self, address: IpNet, pool: &Pool) {
+        if address.prefix_len() != pool.prefix.0.prefix_len() {
+            self.length_warning.call_once(|| {
+                tracing::warn!(driver = self.link.name(), %address, pool = %pool.prefix, "an IPAM plugin returned another prefix length than that of its pool; endpoints get that of the pool");
+            });
+        }
     }
 
     async fn release(&self, method: &str, what: &impl Serialize) {

@@ -12,17 +12,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     NodePlace,
+    core::keys::{IPAM, IPAM_AUXILIARY, IPAM_SPACE},
     core::model::{
         EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Prefix, Subnet, is_internal,
     },
 };
+
+type UserOptions<'a> = BTreeMap<&'a String, &'a String>;
+
+/// Returns the options without those that become [`IpamData`].
+fn user_options(options: &BTreeMap<String, String>) -> UserOptions<'_> {
+    let of_user = options.iter().filter(|(name, _)| !name.starts_with(IPAM));
+    of_user.collect()
+}
 
 /// The `Options` of a network.
 #[derive(Serialize)]
 struct NetworkOptions<'a> {
     /// The options of the user.
     #[serde(rename = "com.docker.network.generic")]
-    generic: &'a BTreeMap<String, String>,
+    generic: UserOptions<'a>,
     #[serde(rename = "com.docker.network.enable_ipv4")]
     has_ipv4: bool,
     #[serde(rename = "com.docker.network.enable_ipv6")]
@@ -38,7 +47,7 @@ impl<'a> NetworkOptions<'a> {
     fn of(network: &'a NetworkRecord) -> Self {
         let [ipv4, ipv6] = ipam_data(network);
         Self {
-            generic: &network.options,
+            generic: user_options(&network.options),
             has_ipv4: !ipv4.is_empty(),
             has_ipv6: !ipv6.is_empty(),
             is_internal: is_internal(&network.options),
@@ -113,7 +122,7 @@ pub(super) struct CreateNetwork<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct IpamData {
-    address_space: &'static str,
+    address_space: String,
     pool: String,
     /// Omitted if there is none, because plugins in Go reject an empty string.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -126,7 +135,7 @@ impl IpamData {
     /// addresses itself.
     fn null() -> Self {
         Self {
-            address_space: "null",
+            address_space: "null".to_owned(),
             pool: "0.0.0.0/0".to_owned(),
             gateway: String::new(),
             aux_addresses: BTreeMap::new(),
@@ -139,11 +148,12 @@ fn ipam_data(network: &NetworkRecord) -> [Vec<IpamData>; 2] {
     if network.subnets.is_empty() {
         return [vec![IpamData::null()], Vec::new()];
     }
+    let space = network.options.get(IPAM_SPACE);
     let data = |subnet: &Subnet| IpamData {
-        address_space: "weft",
+        address_space: space.map_or("weft", String::as_str).to_owned(),
         pool: subnet.prefix.to_string(),
         gateway: format!("{}/{}", subnet.gateway, subnet.prefix.0.prefix_len()),
-        aux_addresses: BTreeMap::new(),
+        aux_addresses: auxiliary_addresses(network, subnet.prefix.0),
     };
     let of_family = |is_v4: bool| {
         let subnets = network.subnets.iter();
@@ -151,6 +161,16 @@ fn ipam_data(network: &NetworkRecord) -> [Vec<IpamData>; 2] {
         family.map(data).collect()
     };
     [of_family(true), of_family(false)]
+}
+
+/// Returns the reserved addresses of a subnet by their names.
+fn auxiliary_addresses(network: &NetworkRecord, subnet: IpNet) -> BTreeMap<String, String> {
+    let named = network.options.iter().filter_map(|(option, name)| {
+        let address: IpAddr = option.strip_prefix(IPAM_AUXILIARY)?.parse().ok()?;
+        let text = format!("{address}/{}", subnet.prefix_len());
+        subnet.contains(&address).then(|| (name.clone(), text))
+    });
+    named.collect()
 }
 
 impl<'a> CreateNetwork<'a> {
@@ -180,14 +200,14 @@ impl<'a> CreateNetwork<'a> {
 pub(super) struct UpdateNetwork<'a> {
     #[serde(flatten)]
     network: NetworkCall,
-    options: BTreeMap<&'static str, &'a BTreeMap<String, String>>,
+    options: BTreeMap<&'static str, UserOptions<'a>>,
 }
 
 impl<'a> UpdateNetwork<'a> {
     pub(super) fn of(network: NetworkId, options: &'a BTreeMap<String, String>) -> Self {
         Self {
             network: NetworkCall::of(network),
-            options: BTreeMap::from([("com.docker.network.generic", options)]),
+            options: BTreeMap::from([("com.docker.network.generic", user_options(options))]),
         }
     }
 }
@@ -223,7 +243,7 @@ pub(super) struct GwAllocReply {
 pub(super) struct AllocateNetwork<'a> {
     #[serde(rename = "NetworkID")]
     network: String,
-    options: &'a BTreeMap<String, String>,
+    options: UserOptions<'a>,
     #[serde(rename = "IPv4Data")]
     ipv4: Vec<IpamData>,
     #[serde(rename = "IPv6Data")]
@@ -235,7 +255,7 @@ impl<'a> AllocateNetwork<'a> {
         let [ipv4, ipv6] = ipam_data(network);
         Self {
             network: network_id(network.id),
-            options: &network.options,
+            options: user_options(&network.options),
             ipv4,
             ipv6,
         }

@@ -273,7 +273,10 @@ async fn calls_of_a_former_daemon_are_reverted() {
 async fn existing_objects_are_accepted_after_a_restart_of_the_daemon() {
     let plugin = Plugin::start(&[
         ("GetCapabilities", r#"{"Scope":"global"}"#),
-        ("CreateNetwork", r#"{"Err":"network 9e37 already exists"}"#),
+        (
+            "CreateNetwork",
+            r#"{"Err":"RTNETLINK answers: File exists"}"#,
+        ),
         (
             "CreateEndpoint",
             r#"{"Err":"Endpoint (7) already exists (Only one endpoint allowed)"}"#,
