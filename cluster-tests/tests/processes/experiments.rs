@@ -3,15 +3,22 @@
 use std::{fs, process::Stdio};
 
 use anyhow::Context;
+use cluster_tests::cluster::Cluster;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::Command,
+};
 
-use crate::lab::{list, processes_in, run, weft, weft_as_root};
+use crate::{
+    WEFT,
+    lab::{list, processes_in, run, weft, weft_as_root},
+};
 
 const SMALL: &str = "repetitions = 1\n[cluster]\nnodes = 4\n[workload]\ntimeout = '60s'\n";
 
@@ -175,6 +182,40 @@ async fn threshold_sets_the_exit_code_and_another_workload_is_not_compared() -> 
         .await?
         .refused(2, &["two different files"])?;
     other.refused(2, &["its workload is convergence, not detection"])
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn each_tool_refuses_a_size_that_exhausts_the_memory() -> anyhow::Result<()> {
+    let place = with_file(SMALL)?;
+    let cluster = Cluster::start(WEFT, 2).await?;
+    let saved = cluster[0]
+        .run_line("--json bench convergence --count 2 --timeout 60s")
+        .await?;
+    fs::write(place.path().join("saved.json"), saved.done()?)?;
+    fs::write(place.path().join("meminfo"), "MemAvailable: 100 kB\n")?;
+
+    for arguments in [
+        "sim --nodes 2 --events 1",
+        "bench show saved.json --simulate",
+        "experiment run e.toml",
+        "chaos --nodes 3",
+        "compose up",
+    ] {
+        // Without a path, no tool can start a container.
+        let script = format!("mount --bind meminfo /proc/meminfo; PATH= exec {WEFT} {arguments}");
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-ec", &script]);
+        command.current_dir(&place).env("TMPDIR", place.path());
+
+        let refused = run(command).await?;
+
+        assert!(
+            refused.code != Some(0) && refused.stderr.contains("GiB of memory"),
+            "{refused:?}"
+        );
+    }
+    cluster.end().await
 }
 
 fn with_file(text: &str) -> anyhow::Result<TempDir> {

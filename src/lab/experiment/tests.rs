@@ -468,6 +468,15 @@ async fn protection_lowers_the_false_reports_of_slow_members() {
         "{with:?} {without:?}"
     );
     assert!(without.published.is_none() && with.published < without.mean);
+    let reports = result.cells[2].repetitions[0].false_reports.unwrap();
+    let columns = format!(",{},{}", reports.of_healthy, reports.of_slow);
+    let text = csv::render(&result);
+    let mut rows = text.lines();
+    assert!(rows.next().unwrap().ends_with(",healthy_down,slow_down"));
+    assert!(
+        rows.any(|row| row.starts_with("4,false,") && row.ends_with(&columns)),
+        "{text}"
+    );
 }
 
 /// Returns an example with another line for `repetitions` and `count`, and another sweep.
