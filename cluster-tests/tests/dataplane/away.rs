@@ -72,6 +72,8 @@ async fn no_packet_and_no_query_is_lost(
     ];
 
     cluster[1].signal(Signal::SIGSTOP)?;
+    // The first rotation begins before the failure is detected.
+    cluster[0].run(&["keys", "rotate"]).await?;
     until_away(&cluster, 0, Some(1)).await?;
     cluster[0].run(&["keys", "rotate"]).await?.done()?;
     tokio::time::sleep(frozen_for).await;

@@ -1,7 +1,4 @@
 //! The desired peers of the WireGuard interface: all live nodes that have published keys, and the members that need a tunnel.
-//!
-//! Limitation: a peer keeps its preshared key only once it is known to be away. If the keys rotate between the stop of its
-//! daemon and the detection, its tunnels fail at their next handshake, until the daemon returns.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

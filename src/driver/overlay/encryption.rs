@@ -12,10 +12,10 @@ use std::{
 
 use tokio::{
     sync::{Mutex, Notify, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
-use super::repair::DEBOUNCE;
+use super::{missed_rotation::RecentRotations, repair::DEBOUNCE};
 use crate::{
     EncryptionView,
     core::{
@@ -45,6 +45,7 @@ struct EncryptionState {
     underlay: Underlay,
     keys: WireguardKeys,
     peers: WireguardPeers,
+    rotations: RecentRotations,
     /// The encrypted networks.
     networks: BTreeSet<NetworkId>,
     has_tunnels: bool,
@@ -78,6 +79,7 @@ impl Encryption {
                 underlay,
                 keys,
                 peers: WireguardPeers::default(),
+                rotations: RecentRotations::default(),
                 networks: BTreeSet::new(),
                 has_tunnels: false,
                 failure: None,
@@ -93,6 +95,8 @@ impl Encryption {
     /// Sets the published record of another node; `None` when it is removed.
     pub async fn set_record_of(&self, node: NodeId, record: Option<WireguardRecord>) {
         let state = &mut *self.state.lock().await;
+        let key = record.map(|record| record.rotating);
+        state.rotations.handle_key(Instant::now(), node, key);
         if !state.needs_interface() {
             return state.peers.store_record(node, record);
         }
@@ -130,7 +134,15 @@ impl Encryption {
 
     /// Sets the nodes that are away: see [`WireguardPeers::set_away`].
     pub(super) async fn set_away(&self, nodes: BTreeSet<NodeId>) {
-        if self.state.lock().await.peers.set_away(nodes) {
+        let state = &mut *self.state.lock().await;
+        let restored = state.rotations.set_away(Instant::now(), &nodes);
+        if !restored.is_empty()
+            && state.needs_interface()
+            && let Err(error) = state.interface.apply(&restored).await
+        {
+            tracing::warn!(%error, "cannot restore the preshared key of a member that has missed a rotation; its tunnel fails until it returns");
+        }
+        if state.peers.set_away(nodes) {
             self.damaged.notify_one();
         }
     }
@@ -138,6 +150,11 @@ impl Encryption {
     /// Replaces the rotating key. Sessions continue until their next handshake.
     pub async fn rotate(&self, key: WireguardSecret) {
         let mut state = self.state.lock().await;
+        if state.needs_interface() {
+            // The reconciliation reports an error.
+            let peers = state.interface.peers().await.unwrap_or_default();
+            state.rotations.handle_own_rotation(Instant::now(), peers);
+        }
         self.record
             .send_modify(|record| record.rotating = key.public());
         state.keys.rotating = key;
@@ -203,6 +220,7 @@ impl Encryption {
     }
 
     async fn reconcile(&self, state: &mut EncryptionState) {
+        state.rotations.expire(Instant::now());
         let outcome = if !state.needs_interface() {
             state.interface.remove_if_unused().await
         } else {

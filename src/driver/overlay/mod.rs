@@ -6,6 +6,7 @@ mod cluster_tables;
 mod echoes;
 mod encryption;
 mod measure;
+mod missed_rotation;
 mod network;
 mod options;
 mod records;
