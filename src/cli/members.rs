@@ -16,15 +16,32 @@ use weft_transport::clock;
 use super::{
     error::CliError,
     output::{Listing, Output, Tone},
-    status::show_duration,
+    status::{VOTERS_WITHIN, is_voting, show_duration},
 };
 
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), CliError> {
     let mut members = client.members_with_paths().await?;
     members.sort_by_key(|listed| (listed.member.name.clone(), listed.member.node));
+    add_voters(client, &mut members).await;
     let now = clock::wall();
     output.answer(&members, |members| show_members(members, now))?;
     Ok(())
+}
+
+/// Asks the leader for the voters if this node is none, and so does not know them.
+async fn add_voters(client: &Client, members: &mut [ListedMember]) {
+    let is_own_voter = |listed: &ListedMember| listed.member.ours && listed.member.voter;
+    if members.iter().any(is_own_voter) {
+        return;
+    }
+    // The list must also work without a leader.
+    let Ok(voters) = client.clone().with_deadline(VOTERS_WITHIN).voters().await else {
+        return;
+    };
+    for ListedMember { member, .. } in members {
+        let mut voting = voters.nodes.iter().filter(|voter| is_voting(voter));
+        member.voter = voting.any(|voter| voter.node == member.node);
+    }
 }
 
 /// Returns the ids of the members that have not left.

@@ -24,7 +24,7 @@ use super::{
 };
 
 /// Time limit for the answer of the leader.
-const VOTERS_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const VOTERS_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn status(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
     let status = match check {
@@ -267,12 +267,15 @@ pub(super) fn show_docker(docker: &DockerEngine) -> String {
     all.join("\n           ")
 }
 
+pub(super) fn is_voting(voter: &Voter) -> bool {
+    matches!(voter.role, VoterRole::Leader | VoterRole::Voter)
+}
+
 /// Shows the voters as the leader reports them; without a leader, as this node knows them.
 fn show_voters(raft: &RaftSummary, names: &NodeNames, voters: Option<&Voters>) -> String {
-    let is_voter = |voter: &&Voter| matches!(voter.role, VoterRole::Leader | VoterRole::Voter);
     let nodes: Vec<String> = match voters {
         Some(voters) => {
-            let voting = voters.nodes.iter().filter(is_voter);
+            let voting = voters.nodes.iter().filter(|voter| is_voting(voter));
             voting.map(|voter| names.show(voter.node)).collect()
         }
         None => raft.voters.iter().map(|node| names.show(*node)).collect(),

@@ -30,6 +30,21 @@ use crate::WEFT;
 const REPORTED_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test]
+async fn each_node_lists_all_voters() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 4).await?;
+
+    cluster
+        .until_on(&cluster.running(), "three nodes vote", async |node| {
+            let listed: Vec<Member> = node.run_line("--json members").await?.json()?;
+            let voters = listed.iter().filter(|member| member.voter).count();
+            Ok(Observation::when(voters == 3, || format!("{listed:?}")))
+        })
+        .await?;
+
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn labels_reach_all_nodes_and_are_removed_with_their_node() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
     let mut up = cluster[2].up();

@@ -111,7 +111,7 @@ pub struct Member {
     pub version: Option<String>,
     /// Whether it is the leader.
     pub leader: bool,
-    /// Whether it is a Raft voter.
+    /// Whether it is a Raft voter. Only voters know that; on other nodes, use `GET /v1/cluster/voters`.
     pub voter: bool,
     /// Whether it is the node that responds.
     pub ours: bool,
