@@ -168,7 +168,17 @@ trait Describe {
 
 impl<S> Describe for State<S> {}
 
-impl Describe for HeaderMap {}
+/// Handlers read only this header.
+impl Describe for HeaderMap {
+    fn add_to(description: &mut OperationBuilder<'_>) {
+        description.parameters.push(json!({
+            "name": "Last-Event-ID",
+            "in": "header",
+            "description": "Resume after this revision. Overrides `from`.",
+            "schema": { "type": "string" },
+        }));
+    }
+}
 
 impl<T: JsonSchema> Describe for PathParams<T> {
     fn add_to(description: &mut OperationBuilder<'_>) {
@@ -250,12 +260,6 @@ impl<T: JsonSchema> Describe for Events<T> {
         let schema = description.responses.subschema_for::<T>();
         let text = "Server-sent events without an end. The schema describes the data of one event.";
         description.add_response("200", text, "text/event-stream", schema.into());
-        description.parameters.push(json!({
-            "name": "Last-Event-ID",
-            "in": "header",
-            "description": "Resume after this revision. Overrides `from`.",
-            "schema": { "type": "string" },
-        }));
     }
 }
 
@@ -277,6 +281,20 @@ mod tests {
                 assert!(ids.insert(id), "{method} {path}");
             }
         }
+    }
+
+    #[test]
+    fn only_watches_that_resume_offer_the_header_for_that() {
+        let document = table().document();
+
+        let offers = |path: &str| {
+            document["paths"][path]
+                .to_string()
+                .contains("Last-Event-ID")
+        };
+
+        let paths = ["/v1/watch", "/v1/watch/members", "/v1/watch/cluster"];
+        assert_eq!(paths.map(offers), [true, true, false]);
     }
 
     #[test]
