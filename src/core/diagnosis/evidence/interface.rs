@@ -118,7 +118,9 @@ impl PlaceFacts {
             Some((_, own)) if own.name != used.name => {
                 Some(cause(format!("{through} instead of {}", own.name)))
             }
-            Some(_) | None => (used.name == "lo").then(|| cause(through)),
+            Some(_) | None => {
+                (used.name == "lo" && !destination.is_loopback()).then(|| cause(through))
+            }
         }
     }
 

@@ -29,6 +29,8 @@ pub const SETTINGS: [(&str, Family, &str, &str); 6] = [
     ("ipv6/conf/all/forwarding", Family::V6, "0", "1"),
 ];
 
+/// The DNS process silences such a container with the first setting.
+const ENDED_CONTAINER: &str = " (Weft sets it if a Docker container ends while the daemon is away; then start Docker instead)";
 /// The table of the tunnel guard. In the hook `Input`, it only filters by the reverse path.
 const GUARD_TABLE: &str = "weft-guard";
 const ASYMMETRIC: &str =
@@ -156,7 +158,10 @@ impl PlaceFacts {
             settings.find(|(name, ..)| is_router || !name.contains("forward"))
         {
             let command = format!("sysctl -w {}={default}", quote(&format!("net/{name}")));
-            let text = format!("{place} has the setting net/{name} = {value}");
+            let mut text = format!("{place} has the setting net/{name} = {value}");
+            if name == SETTINGS[0].0 && matches!(self.kind, PlaceKind::Container(..)) {
+                text += ENDED_CONTAINER;
+            }
             return Some(cause(text).fixed_by(self.enter(&command)));
         }
         let difference = self.differences.first()?;

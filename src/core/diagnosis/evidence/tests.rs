@@ -105,6 +105,31 @@ fn redirect_of_a_pair_is_no_fault() {
     assert!(cause(VXLAN.number).is_some());
 }
 
+#[test]
+fn route_through_lo_is_a_cause_unless_the_address_is_a_loopback_address() {
+    let cause = |destination: [u8; 4]| {
+        let mut facts = sender(PassageEnd::Passed);
+        facts.route = Some(RouteFacts {
+            destination: destination.into(),
+            interface: Some(ContainerInterface {
+                name: "lo".to_owned(),
+                is_up: true,
+                has_carrier: true,
+                uses_arp: true,
+                mac: None,
+                addresses: Vec::new(),
+            }),
+            is_rejected: false,
+            next_hop: destination.into(),
+            neighbour: NextHop::Usual,
+        });
+        facts.report().cause
+    };
+
+    assert!(cause([192, 0, 2, 2]).is_some());
+    assert_eq!(cause([127, 0, 0, 2]), None);
+}
+
 fn dropped() -> PassageEnd {
     PassageEnd::Dropped(TracedRule {
         family: "ip".to_owned(),
