@@ -134,6 +134,12 @@ impl EngineFollower {
         if lists.is_empty() {
             return Ok(true);
         }
+        if container.endpoints().count() > 1 {
+            tracing::warn!(
+                container = container.name(),
+                "the Docker engine's API is not open yet: until then, a name in several networks of this container ignores gw_priority"
+            );
+        }
         let networks = self.controller.engine.networks().await?;
         // Without stored keys, each label may come from the image.
         let keys = label_keys.cloned().unwrap_or_default();
