@@ -14,6 +14,7 @@ mod keys;
 mod labels;
 mod large_tables;
 mod leader;
+mod reservations;
 mod restarts;
 mod shared_keys;
 mod tables;

@@ -134,6 +134,34 @@ fn new_replica_costs_the_same_among_many() {
 }
 
 #[test]
+fn limit_leaves_out_only_permissions_until_they_fit_again() {
+    let mut lab = PolicyLab::new("");
+    let labels = ["web:1-1000", "web:1001-2000", "web:2001-3000"];
+    for (number, label) in (1..).zip(labels) {
+        lab.start(number, &[], label);
+    }
+    let (server, last) = (EndpointId(3), EndpointId(175));
+    let port = "3000".parse().unwrap();
+
+    for number in 4..=175 {
+        lab.start(number, &["web"], "");
+    }
+
+    let is_grant = |element: &&PolicyElement| matches!(element, PolicyElement::Grant { .. });
+    assert!(lab.elements.has_overflowed());
+    assert!(lab.kernel.iter().filter(is_grant).count() <= ELEMENTS_MAX);
+    assert!(lab.elements.at(address(175)).is_some() && !lab.passes(last, server, port));
+
+    for entry in entries(1, &[], labels[0]) {
+        lab.handle(1, &entry, false);
+    }
+    lab.elements.rebuild(AllowList::default());
+    lab.kernel = lab.elements.elements();
+
+    assert!(!lab.elements.has_overflowed() && lab.passes(last, server, port));
+}
+
+#[test]
 fn containers_of_an_older_node_have_no_permission() {
     let mut lab = PolicyLab::new("");
     lab.start(1, &[], "web");

@@ -378,3 +378,67 @@ fn send_to(
         })]),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use tokio::task::LocalSet;
+    use weft_core::model::{Port, PortProtocol};
+
+    use super::{super::PortsServer, *};
+
+    #[tokio::test(start_paused = true)]
+    async fn flow_ends_when_it_has_been_idle_for_two_minutes() {
+        let shared = PortsServer::new().unwrap().shared;
+        let socket = SocketKey {
+            port: Port {
+                protocol: PortProtocol::Udp,
+                number: 0,
+            },
+            address: Some(Ipv4Addr::LOCALHOST.into()),
+        };
+        let route = PortRoute {
+            backends: Rc::default(),
+            published: socket.port,
+            port: 53,
+        };
+        let [idle, used] = [1, 2].map(|port| FlowKey {
+            socket,
+            client: (Ipv4Addr::LOCALHOST, port).into(),
+            local: None,
+        });
+        for key in [idle, used] {
+            add_flow(&shared, key, &route).await;
+        }
+        let table = || shared.flows.0.borrow_mut();
+        let tasks = LocalSet::new();
+        let bound = Rc::new(PortSocket::bind(socket).unwrap());
+        tasks.spawn_local(listen(bound, route, shared.clone()).unwrap());
+
+        tasks.run_until(sleep(Duration::from_secs(115))).await;
+        assert!(table().touch(used).is_some() && table().flows.len() == 2);
+        tasks.run_until(sleep(Duration::from_secs(20))).await;
+
+        assert!(table().flows.keys().eq([&used]));
+        assert!(table().source_ports.iter().eq([&(used.client, 53)]));
+    }
+
+    async fn add_flow(shared: &SharedState, key: FlowKey, route: &PortRoute) {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let table = &mut *shared.flows.0.borrow_mut();
+        let flow = UdpFlow {
+            socket: Rc::new(socket),
+            route: route.clone(),
+            backend: Ipv4Addr::LOCALHOST.into(),
+            has_source_port: true,
+            refusals: 0,
+            unanswered: None,
+            used: Instant::now(),
+            replies: table.tasks.spawn(std::future::pending()),
+        };
+        table.source_ports.insert((key.client, route.port));
+        table.by_use.insert((flow.used, key));
+        table.flows.insert(key, flow);
+    }
+}

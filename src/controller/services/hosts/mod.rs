@@ -106,6 +106,16 @@ enum Handover {
     Done,
 }
 
+impl Handover {
+    fn begin(now: Instant) -> Self {
+        Self::Until(now + HANDOVER_MAX)
+    }
+
+    fn keeps_connections(self, now: Instant) -> bool {
+        matches!(self, Self::Until(end) if now < end)
+    }
+}
+
 /// The result of a comparison.
 #[derive(Default)]
 pub(super) struct HostReport {
@@ -567,10 +577,10 @@ impl Hosts {
                     sleep(SERVED_CHECK_EVERY).await;
                 }
             }
-            *handover = Handover::Until(Instant::now() + HANDOVER_MAX);
+            *handover = Handover::begin(Instant::now());
         }
         let mut ports = BTreeMap::new();
-        if matches!(*handover, Handover::Until(end) if Instant::now() < end) {
+        if handover.keeps_connections(Instant::now()) {
             for (network, _) in members {
                 if self.balancers.may_have_copied_connections(network.id).await {
                     let services = published
@@ -710,4 +720,20 @@ fn comparison_fault(error: &ControllerError) -> NodeFault {
     let text =
         format!("cannot update the networks and published ports of this host, retrying: {error}");
     FaultCode::HostComparison.problem(FaultSubject::ThisNode, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_from_before_an_upgrade_are_kept_for_one_day() {
+        let start = Instant::now();
+        let handover = Handover::begin(start);
+
+        let after = |hours| handover.keeps_connections(start + Duration::from_hours(hours));
+
+        assert_eq!([0, 23, 24].map(after), [true, true, false]);
+        assert!(!Handover::Done.keeps_connections(start));
+    }
 }
