@@ -3,6 +3,7 @@
 use std::{
     net::IpAddr,
     sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
 };
 
 use futures_util::FutureExt;
@@ -11,7 +12,7 @@ use super::*;
 use crate::{
     core::{
         model::{Mac, Name, NodeId, PeerRecord, Subnet, Vni, Vtep},
-        overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage},
+        overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord},
         wire::codec,
     },
     dataplane::{DataplaneError, Memory, Placement, SandboxAttachment, SandboxId, Step},
@@ -143,6 +144,39 @@ async fn deleted_peer_record_removes_the_forwarding_entry() {
     driver.event_notify(&[gone]).await.unwrap();
 
     assert!(memory.plane(NETWORK).fdb.is_empty());
+}
+
+#[tokio::test]
+async fn tunnel_that_ends_during_its_check_has_no_fault() {
+    for has_ended in [false, true] {
+        let (driver, _) = driver();
+        let key = ProbeKey::default();
+        let underlay = UnderlayRecord {
+            vtep: vtep(2),
+            mtu: 1_500,
+            key,
+        };
+        driver.start_probes(NodeId(1), key);
+        driver.set_underlay_of(NodeId(2), Some(underlay));
+        driver.create_network(&network()).await.unwrap();
+        driver.create_endpoint(&endpoint(1)).await.unwrap();
+        driver.join(&endpoint(1)).await.unwrap();
+        driver.event_notify(&[created(2)]).await.unwrap();
+        driver.update_tunnels();
+        let at = |step| crate::core::model::Instant::from_start(Duration::from_millis(100) * step);
+
+        driver.send_probes(at(0));
+        if has_ended {
+            driver.leave(NETWORK, endpoint(1).id).await.unwrap();
+            driver
+                .delete_endpoint(NETWORK, endpoint(1).id)
+                .await
+                .unwrap();
+        }
+        (1..150).for_each(|step| driver.send_probes(at(step)));
+
+        assert_eq!(driver.probing.faults().0.is_empty(), has_ended);
+    }
 }
 
 #[tokio::test]
@@ -438,7 +472,7 @@ async fn update_that_the_network_cannot_follow_is_rejected() {
     driver.event_notify(&[created(2)]).await.unwrap();
     let set_underlay = |mtu| {
         let (vtep, key) = (vtep(2), ProbeKey::default());
-        driver.set_underlay_of(NodeId(2), Some(overlay::UnderlayRecord { vtep, mtu, key }));
+        driver.set_underlay_of(NodeId(2), Some(UnderlayRecord { vtep, mtu, key }));
     };
     let check = async |before: &[(&str, &str)], after: &[(&str, &str)]| {
         let (mut before, after) = (network_with(before), network_with(after).options);

@@ -174,6 +174,8 @@ struct ProbingState {
     own: Option<(NodeId, ProbeKey)>,
     probes: TunnelProbes,
     paths: BTreeMap<Tunnel, ProbePath>,
+    /// The path of the last probe, while checks are running.
+    probed: Option<ProbePath>,
     /// The nodes that cannot respond, because their daemon is away.
     away: BTreeSet<NodeId>,
     /// The time of the last update.
@@ -321,7 +323,21 @@ impl Overlay {
             .map_or(0, |_| self.underlay().wireguard_overhead())
     }
 
-    fn send_probes(&self, now: model::Instant) {
+    /// Updates the tunnels at once if the path of a check has ended. Otherwise its further probes would count as lost.
+    fn drop_ended_path(&self) {
+        let Some(path) = self.probing.lock().probed else {
+            return;
+        };
+        let networks = self.all_networks();
+        let mut all = networks.iter().filter_map(|network| network.tunnels());
+        if !all.any(|tunnels| tunnels.path_to_member(path.vtep) == Some(path)) {
+            self.probing.lock().probed = None;
+            self.update_tunnels();
+        }
+    }
+
+    pub(super) fn send_probes(&self, now: model::Instant) {
+        self.drop_ended_path();
         let mut state = self.probing.lock();
         state.now = now;
         let Some((own, _)) = state.own else {
@@ -332,6 +348,9 @@ impl Overlay {
             .into_iter()
             .map(|probe| (probe, state.paths.get(&probe.tunnel).copied()));
         let paths: Vec<(Probe, Option<ProbePath>)> = paths.collect();
+        if state.probes.is_idle() || !paths.is_empty() {
+            state.probed = paths.last().and_then(|(_, path)| *path);
+        }
         drop(state);
         for (probe, path) in paths {
             if let Some(path) = path {
