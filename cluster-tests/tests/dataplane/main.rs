@@ -23,6 +23,7 @@ mod port_process;
 mod published;
 mod servers;
 mod services;
+mod soak;
 mod table_drivers;
 mod tunnel_guard;
 mod unchecked;
