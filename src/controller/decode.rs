@@ -4,7 +4,7 @@ use std::vec;
 
 use bincode::{Decode, Encode};
 use weft_core::{
-    allocator::TransferReply,
+    allocator::{StateComparison, TransferReply},
     wire::{ca_rotation::MemberTrust, codec, keyring::CommittedKeyring},
 };
 use weft_raft as raft;
@@ -16,7 +16,9 @@ use weft_transport::{
 use super::{
     bench::BenchReply,
     cluster::requests::{MemberRequest, VoterReply},
+    diagnosis,
     members::reachability::{Reachability, ReachabilityRequest},
+    services::PortAnswer,
     trust::{
         authority::{AuthoritiesReply, CaRotationReply},
         certificate::CertifyReply,
@@ -60,17 +62,28 @@ pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -
         (Service::Reachability, MessageDirection::Answer) => {
             vec![round_trip::<Reachability>(bytes)]
         }
-        (Service::Keys, MessageDirection::Request) => vec![round_trip::<MemberRequest>(bytes)],
-        (Service::Keys, MessageDirection::Answer) => vec![
-            round_trip::<VoterReply<CommittedKeyring>>(bytes),
-            round_trip::<VoterReply<AuthoritiesReply>>(bytes),
-            round_trip::<u64>(bytes),
-            round_trip::<CertifyReply>(bytes),
-            round_trip::<MemberTrust>(bytes),
-            round_trip::<CaRotationReply>(bytes),
-            round_trip::<TransferReply>(bytes),
-            round_trip::<BenchReply>(bytes),
-        ],
+        (Service::Keys, MessageDirection::Request) => {
+            if let Ok(MemberRequest::Diagnose(query)) = codec::decode(bytes) {
+                diagnosis::decode_any(&query);
+            }
+            vec![round_trip::<MemberRequest>(bytes)]
+        }
+        (Service::Keys, MessageDirection::Answer) => {
+            diagnosis::decode_any(bytes);
+            vec![
+                round_trip::<VoterReply<CommittedKeyring>>(bytes),
+                round_trip::<VoterReply<AuthoritiesReply>>(bytes),
+                round_trip::<u64>(bytes),
+                round_trip::<CertifyReply>(bytes),
+                round_trip::<MemberTrust>(bytes),
+                round_trip::<CaRotationReply>(bytes),
+                round_trip::<TransferReply>(bytes),
+                round_trip::<BenchReply>(bytes),
+                round_trip::<VoterReply<StateComparison>>(bytes),
+                round_trip::<PortAnswer>(bytes),
+                round_trip::<Result<(), String>>(bytes),
+            ]
+        }
     };
     read.into_iter().flatten().collect()
 }

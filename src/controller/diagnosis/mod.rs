@@ -6,6 +6,7 @@ mod calls;
 mod changes;
 mod cluster;
 mod connections;
+mod decode;
 mod denials;
 mod firewall;
 mod gossip_faults;
@@ -55,13 +56,13 @@ use crate::{
     status::StatusReporter,
 };
 
-pub(super) use self::calls::DiagnosisAnswers;
 pub use self::{
     arrivals::ChangeSpread,
     changes::{ClusterChange, ClusterChanges},
     denials::DenialReport,
     trace::PolicyTrace,
 };
+pub(super) use self::{calls::DiagnosisAnswers, decode::decode_any};
 pub use self::{
     calls::ask_for_containers,
     firewall::run_program,

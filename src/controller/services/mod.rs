@@ -38,6 +38,7 @@ use weft_ports::ProcessPlace;
 use weft_raft::Raft;
 use weft_transport::Handle;
 
+pub(crate) use self::published::guard::PortAnswer;
 use self::{
     balancers::{Balancers, reply_routes::RoutedSandboxes},
     define::change_of,
