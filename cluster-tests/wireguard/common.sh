@@ -65,7 +65,7 @@ add_endpoint() {
         $weft endpoint create app e$1 --address 10.1.0.$1 --join --netns /run/netns/$prefix-weft$1" >"$work/endpoint.log"
 }
 
-# Builds the same by hand between hosts 1 and 2: `manual NAME NUMBER COMMAND [without_vxlan]`. The command creates a WireGuard
+# Builds the same by hand between hosts 1 and 2: `manual NAME NUMBER COMMAND`. The command creates a WireGuard
 # interface.
 manual() {
     local name=$1 number=$2 link=wg$$$2 own other
@@ -75,11 +75,6 @@ manual() {
         on $own "link=$link$own; $3 >manual.log 2>&1; echo $(cat "$work/key$own") >key
             wg set \$link private-key key listen-port 5182$number peer $(wg pubkey <"$work/key$other") \
                 allowed-ips fd00:$number::$other/128,10.1.0.$other/32 endpoint 192.0.2.$other:5182$number"
-        if [ -n "${4:-}" ]; then
-            on $own "ip address add 10.1.0.$own/24 dev $link$own; ip link set $link$own mtu 1440 up
-                ip netns attach $prefix-$name$own \$\$"
-            continue
-        fi
         on $own "link=$link$own
             ip address add fd00:$number::$own/64 dev \$link nodad; ip link set \$link mtu 1440 up
             ip link add vx$number mtu 1370 type vxlan id $number dstport 479$number local fd00:$number::$own remote fd00:$number::$other

@@ -13,7 +13,6 @@
 )]
 
 mod cost;
-mod diagnosis;
 mod hosts;
 mod observations;
 mod report;

@@ -13,11 +13,11 @@ use nix::{
     sched::{CloneFlags, setns},
     sys::socket::{setsockopt, sockopt},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::hosts::Host;
 
-pub(crate) const PORT: u16 = 7000;
+const PORT: u16 = 7000;
 /// Number of attempts for each pair, and the pause after each round of them.
 const ROUNDS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(300);
@@ -47,38 +47,6 @@ impl Mesh {
         setsockopt(&socket, sockopt::RcvBufForce, &(1 << 20))?;
         self.endpoints.insert(host, (address, socket));
         Ok(())
-    }
-
-    /// Returns the time from `start` until a datagram of each other endpoint has arrived at one. They are repeated every 10 ms.
-    pub(crate) async fn until_reached(
-        &mut self,
-        to: Host,
-        start: Instant,
-    ) -> anyhow::Result<Duration> {
-        self.checks += 1;
-        let (address, inbox) = &self.endpoints[&to];
-        let mut missing: BTreeSet<Host> = self.endpoints.keys().copied().collect();
-        missing.remove(&to);
-        loop {
-            for from in &missing {
-                let _lost = self.endpoints[from]
-                    .1
-                    .send_to(&[self.checks, *from], (*address, PORT));
-            }
-            let mut datagram = [0; 2];
-            while inbox.recv(&mut datagram).is_ok() {
-                if datagram[0] == self.checks {
-                    missing.remove(&datagram[1]);
-                }
-            }
-            if missing.is_empty() {
-                return Ok(start.elapsed());
-            }
-            if start.elapsed() > PAUSE * ROUNDS as u32 {
-                bail!("the endpoints of {missing:?} do not reach that of {to}");
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
     }
 
     /// Sends one datagram for each pair, and repeats those that did not arrive.

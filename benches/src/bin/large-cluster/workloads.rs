@@ -24,21 +24,17 @@ use weft_lab::local::launcher::{self, NodeProcess};
 use crate::{
     Run,
     cost::{self, Cost, Mark},
-    diagnosis,
     hosts::{self, Host, Hosts},
     observations::{Item, Observations},
     report::Figure,
     system::{self, NETWORK, System, call},
-    traffic::{Mesh, PORT},
+    traffic::Mesh,
 };
 
-const OVERLAY: &str = "overlay";
 /// Number of writes for each loss rate, and the time between them.
 const WRITES: u32 = 20;
 const WRITE_EVERY: Duration = Duration::from_millis(300);
 const KILLS: usize = 3;
-/// Number of endpoints that get a label for the policy.
-const LABELS: usize = 20;
 /// Duration of the measurement of idle nodes, and the pause before it.
 const IDLE: Duration = Duration::from_secs(20);
 const PARTITION: Duration = Duration::from_secs(30);
@@ -56,19 +52,10 @@ pub(crate) enum Workload {
     Write,
     /// Three nodes are killed, one after the other
     Kill,
-    /// As `idle`, after the first probes of the tunnels. Runs only if it is named, and needs `endpoints`
-    IdleEndpoints,
     /// All nodes stop and start at the same time
     Restart,
     /// Two halves are separated for half a minute
     Partition,
-    /// Each node creates an endpoint in a network with the default subnet
-    Subnet,
-    /// The network gets a policy, and labels change. Runs only if it is named, and needs `endpoints` and release 0.4.0
-    Policy,
-    /// `doctor`, `trace`, `status --all` and the web page, with 50 more endpoints on each node. Runs only if it is named, and needs
-    /// `endpoints`, release 0.3.0 and `chromium-headless-shell`
-    Diagnosis,
 }
 
 /// Runs the join and the selected workloads.
@@ -81,7 +68,6 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
         seen: Observations::default(),
         entries: Vec::new(),
         mesh: Mesh::default(),
-        probed_at: Instant::now(),
     };
     cluster.join().await?;
     if cluster.is_weft() {
@@ -89,25 +75,16 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
     }
     for workload in Workload::value_variants() {
         let selected = &cluster.run.workloads;
-        let is_default = selected.is_empty()
-            && !matches!(
-                workload,
-                Workload::IdleEndpoints | Workload::Policy | Workload::Diagnosis
-            );
-        if !is_default && !selected.contains(workload) {
+        if !selected.is_empty() && !selected.contains(workload) {
             continue;
         }
         match (workload, cluster.is_weft()) {
             (Workload::Endpoints, true) => cluster.endpoints().await?,
             (Workload::Write, _) => cluster.write().await?,
             (Workload::Kill, _) => cluster.kill().await?,
-            (Workload::Idle, _) => cluster.idle("idle").await?,
-            (Workload::IdleEndpoints, true) => cluster.idle("idle with endpoints").await?,
+            (Workload::Idle, _) => cluster.idle().await?,
             (Workload::Restart, true) => cluster.restart().await?,
             (Workload::Partition, true) => cluster.partition().await?,
-            (Workload::Subnet, true) => cluster.subnet().await?,
-            (Workload::Policy, true) => cluster.policy().await?,
-            (Workload::Diagnosis, true) => cluster.diagnosis().await?,
             (_, false) => {}
         }
     }
@@ -124,8 +101,6 @@ struct MeasuredCluster {
     /// Two entries of each node.
     entries: Vec<Item>,
     mesh: Mesh,
-    /// When each node has probed each of its new tunnels once.
-    probed_at: Instant,
 }
 
 impl MeasuredCluster {
@@ -151,7 +126,7 @@ impl MeasuredCluster {
     async fn write_own_entries(&mut self) -> anyhow::Result<()> {
         let mark = self.mark().await?;
         let subnets = json!([{ "prefix": "10.64.0.0/16" }]);
-        self.create_network(NETWORK, OVERLAY, subnets).await?;
+        self.create_network(subnets).await?;
         let took = mark.at.elapsed().as_secs_f64();
         print("create a network: until it is synced everywhere, s", took);
         self.finish("create a network", &mark).await?;
@@ -179,7 +154,6 @@ impl MeasuredCluster {
         for (title, prefix) in titles.into_iter().zip(["a", "b"]) {
             self.create_endpoints(title, NETWORK, prefix).await?;
         }
-        self.probed_at = Instant::now() + Duration::from_secs(self.size() as u64 + 10);
         Ok(())
     }
 
@@ -273,24 +247,21 @@ impl MeasuredCluster {
         Ok(())
     }
 
-    async fn idle(&mut self, title: &str) -> anyhow::Result<()> {
-        sleep_until(self.probed_at.max(Instant::now() + IDLE)).await;
+    async fn idle(&mut self) -> anyhow::Result<()> {
+        sleep(IDLE).await;
         let mark = self.mark().await?;
         sleep(IDLE).await;
         let cost = mark.cost(&mut self.hosts).await?;
         let seconds = cost.took.as_secs_f64();
         let node_seconds = seconds * self.size() as f64;
         let share = cost.processor.as_secs_f64() / node_seconds;
+        print("idle: processor time per node, % of a core", share * 1e2);
         print(
-            &format!("{title}: processor time per node, % of a core"),
-            share * 1e2,
-        );
-        print(
-            &format!("{title}: wake-ups per node and second"),
+            "idle: wake-ups per node and second",
             cost.wake_ups / node_seconds,
         );
         print(
-            &format!("{title}: sent per node, B/s"),
+            "idle: sent per node, B/s",
             median(cost.sent) as f64 / seconds,
         );
         Ok(())
@@ -342,63 +313,14 @@ impl MeasuredCluster {
         self.mesh.check().await
     }
 
-    async fn subnet(&mut self) -> anyhow::Result<()> {
-        self.create_network("small", OVERLAY, json!([])).await?;
-        let title = "each node creates an endpoint in a /24";
-        self.create_endpoints(title, "small", "s").await
-    }
-
-    /// The node of each client drops its datagrams until it has applied the new label.
-    async fn policy(&mut self) -> anyhow::Result<()> {
-        let network = format!("networks/{NETWORK}");
-        let mode = |mode: &str| json!({ "options": { "weft.policy": mode } });
-        let start = Instant::now();
-        call(1, "PATCH", &network, mode("enforce")).await?;
-        print("enforce a policy, s", start.elapsed().as_secs_f64());
-        let mut took = Vec::new();
-        for host in self.hosts.all().rev().take(LABELS) {
-            self.calm().await?;
-            let labels = json!({ "labels": { "weft.allow": format!("any:{PORT}/udp") } });
-            let start = Instant::now();
-            call(
-                host,
-                "PATCH",
-                &format!("{network}/endpoints/b{host}"),
-                labels,
-            )
-            .await?;
-            took.push(self.mesh.until_reached(host, start).await?);
-        }
-        let slowest = took.iter().max().copied().unwrap_or_default();
-        print(
-            "new label until it holds on all nodes, ms",
-            median(took).as_secs_f64() * 1e3,
-        );
-        print("slowest new label, ms", slowest.as_secs_f64() * 1e3);
-        call(1, "PATCH", &network, mode("open")).await.map(drop)
-    }
-
-    async fn diagnosis(&mut self) -> anyhow::Result<()> {
-        let System::Weft(program) = self.run.system.clone() else {
-            return Ok(());
-        };
-        let (mark, subnets) = (self.mark().await?, json!([{ "prefix": "10.65.0.0/16" }]));
-        (self.create_network(diagnosis::CROWDED, "null", subnets)).await?;
-        diagnosis::create_endpoints(self.run.nodes).await?;
-        self.finish("each node creates 50 endpoints", &mark).await?;
-        diagnosis::measure_commands(&program, self.run.nodes).await?;
-        diagnosis::measure_page(&program, self.run.nodes).await
-    }
-
-    async fn create_network(&self, name: &str, driver: &str, subnets: Value) -> anyhow::Result<()> {
-        let options = match self.run.encrypted && driver == OVERLAY {
+    async fn create_network(&self, subnets: Value) -> anyhow::Result<()> {
+        let options = match self.run.encrypted {
             true => json!({ "encrypted": "true" }),
             false => json!({}),
         };
-        let network =
-            json!({ "name": name, "driver": driver, "subnets": subnets, "options": options });
+        let network = json!({ "name": NETWORK, "subnets": subnets, "options": options });
         repeated(1, "POST", "networks", network).await?;
-        let path = format!("networks/{name}?wait_ms=30000");
+        let path = format!("networks/{NETWORK}?wait_ms=30000");
         let hosts = self.hosts.all();
         try_join_all(hosts.map(|host| repeated(host, "GET", &path, Value::Null))).await?;
         Ok(())

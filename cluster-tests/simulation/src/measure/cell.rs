@@ -8,7 +8,6 @@ use std::{
     thread,
 };
 
-use clap::ValueEnum;
 use weft_core::netdb::PushScheme;
 use weft_sim::{ArrivalObserver, SimulationSettings, SyncedCluster};
 
@@ -23,7 +22,7 @@ const OWN_WORLD_MAX: usize = 200;
 const SAMPLES_PER_WORLD: u64 = 10;
 
 /// What is measured.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Measure {
     /// One change in an idle cluster: create, update, delete, join or leave a network
     Change,
@@ -42,7 +41,6 @@ pub enum Measure {
     /// A node that crashes
     Crash,
     /// Healthy nodes marked as down while some other nodes pause
-    #[value(name = "falsedown")]
     FalseDown,
     /// Healthy nodes marked as down while others pause, cannot send or receive, or are partitioned
     Hardship,
@@ -51,22 +49,7 @@ pub enum Measure {
 }
 
 impl Measure {
-    /// All measures.
-    pub const ALL: [Self; 11] = [
-        Self::Change,
-        Self::Unnoticed,
-        Self::Burst,
-        Self::Churn,
-        Self::Idle,
-        Self::Conflict,
-        Self::Return,
-        Self::Crash,
-        Self::FalseDown,
-        Self::Hardship,
-        Self::Join,
-    ];
-
-    /// Returns the name on the command line.
+    /// Returns its name in a row.
     pub fn name(self) -> &'static str {
         match self {
             Self::Change => "change",
@@ -85,7 +68,7 @@ impl Measure {
 }
 
 /// Timing of the failure detector.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Profile {
     /// One local network
     #[default]
@@ -95,7 +78,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// Returns the name on the command line.
+    /// Returns its name in a row.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lan => "lan",

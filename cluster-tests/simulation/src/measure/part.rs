@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use clap::ValueEnum;
 use weft_core::model::{Mutated, Mutation};
 use weft_sim::SimulationSettings;
 
 /// A part that can be disabled.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
     /// Refuted suspicions do not expire
     Refuted,
@@ -37,7 +36,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// Returns the name on the command line.
+    /// Returns its name in a row.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Refuted => "refuted",

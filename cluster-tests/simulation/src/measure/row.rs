@@ -2,12 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use serde::Serialize;
-
 use super::{Cell, Limits, Measure, Part, Sample, limits};
 
 /// The result of a cell or of one of its cases. Values that do not apply are null.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Row {
     /// The measure.
     pub measure: &'static str,

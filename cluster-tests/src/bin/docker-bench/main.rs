@@ -11,22 +11,14 @@
 #![expect(clippy::print_stdout, reason = "it is a command line tool")]
 
 mod appear;
-mod away;
-mod batch;
-mod creation;
-mod entries;
-mod external;
-mod first_query;
-mod footprint;
 mod gone;
-mod joins;
 mod manual_vxlan;
 mod memory;
 mod nat;
 mod net;
+mod plugin_client;
 mod policy;
 mod probe;
-mod queries;
 mod report;
 mod services;
 mod traffic;
@@ -37,7 +29,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use cluster_tests::cluster::{Engines, PublicDns};
 use tokio::process::Command;
 
@@ -49,40 +41,18 @@ struct Args {
     /// Measurements to run, in this order [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     rows: Vec<Row>,
-    /// Number of containers that are created and removed for each system, or of networks in the row `creation`
+    /// Number of containers that are created and removed for each system
     #[arg(long, default_value_t = 10)]
     rounds: usize,
-    /// Number of times that a host is disconnected and connected again, that an endpoint ends in the row `away`, or of
-    /// clusters in the row `nat`
+    /// Number of times that a host is disconnected and connected again, or of clusters in the row `nat`
     #[arg(long, default_value_t = 5)]
     cuts: usize,
-    /// Time for which daemons are away in the row `away`
-    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
-    outage: u64,
-    /// Number of endpoints that are created and joined through the plugin socket alone
-    #[arg(long, default_value_t = 200)]
-    joins: usize,
-    /// Number of containers that run on one host, in the rows `others` and `footprint`
-    #[arg(long, default_value_t = 500)]
-    others: usize,
     /// Number of endpoints during the memory measurement
     #[arg(long, default_value_t = 200)]
     endpoints: usize,
     /// Number of short traffic measurements for each system
     #[arg(long, default_value_t = 30)]
     flows: usize,
-    /// Number of new containers that send a first query, or open a first connection in the row `policy`
-    #[arg(long, default_value_t = 1000)]
-    starts: usize,
-    /// Number of queries for each name and system
-    #[arg(long, default_value_t = 10_000)]
-    queries: usize,
-    /// Number of hosts that create a network at the same time
-    #[arg(long, default_value_t = 10)]
-    creators: u8,
-    /// Number of services among which a backend changes
-    #[arg(long, default_value_t = 5_000)]
-    services: usize,
     /// Time after which a request counts as lost in the row `services`; more on an emulated processor
     #[arg(long, default_value_t = 20, value_name = "MILLISECONDS")]
     request_limit: u64,
@@ -115,112 +85,68 @@ struct Part {
     /// Measure round trips to this address
     #[arg(long, hide = true)]
     ping: Option<SocketAddr>,
-    /// Measure requests over one connection to this address
-    #[arg(long, hide = true)]
-    request: Option<SocketAddr>,
-    /// Measure new connections to this address
-    #[arg(long, hide = true)]
-    connect: Option<SocketAddr>,
-    /// Measure kernel entries in this namespace
-    #[arg(long, hide = true)]
-    entries: bool,
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    if args.part.run().await? {
+    if args.part.run()? {
         return Ok(());
     }
     let rows = match args.rows.is_empty() {
-        true => Row::ALL.to_vec(),
+        true => Row::value_variants().to_vec(),
         false => args.rows.clone(),
     };
     let mut report = Report::new(args.json);
-    let (on_engines, alone): (Vec<Row>, Vec<Row>) =
-        rows.into_iter().partition(|row| row.needs_engines());
-    if !on_engines.is_empty() {
-        on_three_engines(&args, &on_engines, &mut report).await?;
-    }
-    for row in alone {
-        report.begin(row);
-        if row == Row::Away {
-            away::measure(&program(&args).await?, &args, &mut report).await?;
-        } else if row == Row::Ports {
-            services::ports::measure(&program(&args).await?, args.flows, &mut report).await?;
-        } else if row == Row::Queries {
-            queries::measure(&program(&args).await?, args.queries, &mut report).await?;
-        } else if row == Row::Policy {
-            policy::measure(&program(&args).await?, &args, &mut report).await?;
-        } else if row == Row::Nat {
-            nat::measure(&program(&args).await?, &args, &mut report).await?;
-        } else if row == Row::IdleHomes {
-            nat::measure_idle(&program(&args).await?, &mut report).await?;
-        } else if row == Row::Creation {
-            creation::measure(&program(&args).await?, &args, &mut report).await?;
-        } else {
-            entries::measure(&mut report).await?;
-        }
+    let program = program(&args).await?;
+    for row in rows {
+        measure(row, &program, &args, &mut report).await?;
     }
     report.end(args.check)
 }
 
-async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> anyhow::Result<()> {
-    let mut engines = Engines::start(&program(args).await?, 3).await?;
-    let _dns = PublicDns::start(&engines).await?;
-    engines.start_weft().await?;
-    net::create(&engines).await?;
-    for row in rows {
-        report.begin(*row);
-        match row {
-            Row::Appear => appear::measure(engines.hosts(), args.rounds, report).await?,
-            Row::Others => appear::measure_among_others(engines.hosts(), args, report).await?,
-            Row::Encrypted => {
-                appear::measure_encrypted(engines.hosts(), args.rounds, report).await?;
-            }
-            Row::Gone => gone::measure(&engines, args.cuts, report).await?,
-            Row::Traffic => traffic::measure(engines.hosts(), args.flows, report).await?,
-            Row::Joins => joins::measure(engines.hosts(), args, report).await?,
-            Row::Memory => memory::measure(&engines.hosts()[0], args.endpoints, report).await?,
-            Row::First => first_query::measure(engines.hosts(), args.starts, report).await?,
-            Row::External => external::measure(&engines.hosts()[1], args.queries, report).await?,
-            Row::Footprint => footprint::measure(&engines.hosts()[1], args.others, report).await?,
-            Row::Services => services::measure(engines.hosts(), args, report).await?,
-            Row::Replacement => services::measure_replacement(engines.hosts(), report).await?,
-            Row::ManyServices => {
-                services::many::measure(engines.hosts(), args.services, report).await?;
-            }
-            Row::Away
-            | Row::Ports
-            | Row::Queries
-            | Row::Policy
-            | Row::Nat
-            | Row::IdleHomes
-            | Row::Creation
-            | Row::Entries => {}
+/// Each row has hosts of its own.
+async fn measure(row: Row, program: &str, args: &Args, report: &mut Report) -> anyhow::Result<()> {
+    let start = async || {
+        let mut engines = Engines::start(program, 3).await?;
+        let dns = PublicDns::start(&engines).await?;
+        engines.start_weft().await?;
+        net::create(&engines).await?;
+        anyhow::Ok((engines, dns))
+    };
+    report.begin(row);
+    let (engines, _dns) = match row {
+        Row::Policy => return policy::measure(program, args, report).await,
+        Row::Nat => return nat::measure(program, args, report).await,
+        Row::IdleHomes => return nat::measure_idle(program, report).await,
+        Row::Appear | Row::Gone | Row::Traffic | Row::Memory | Row::Services | Row::Replacement => {
+            start().await?
         }
+    };
+    let hosts = engines.hosts();
+    match row {
+        Row::Appear => appear::measure(hosts, args.rounds, report).await?,
+        Row::Gone => gone::measure(&engines, args.cuts, report).await?,
+        Row::Traffic => traffic::measure(hosts, args.flows, report).await?,
+        Row::Memory => memory::measure(&hosts[0], args.endpoints, report).await?,
+        Row::Services => services::measure(hosts, args, report).await?,
+        Row::Replacement => services::measure_replacement(hosts, report).await?,
+        Row::Policy | Row::Nat | Row::IdleHomes => {}
     }
     engines.end()
 }
 
 impl Part {
     /// Runs the selected function. Returns whether one was selected.
-    async fn run(&self) -> anyhow::Result<bool> {
+    fn run(&self) -> anyhow::Result<bool> {
         if let Some(name) = &self.probe {
             probe::watch_for(name)?;
         } else if self.answer {
-            services::ports::answer()?;
             traffic::answer()?;
         } else if let Some(to) = self.stream {
             traffic::stream(to)?;
         } else if let Some(to) = self.ping {
             traffic::ping(to)?;
-        } else if let Some(to) = self.request {
-            services::ports::request(to)?;
-        } else if let Some(to) = self.connect {
-            services::ports::connect(to)?;
-        } else if self.entries {
-            entries::in_this_namespace().await?;
         } else {
             return Ok(false);
         }

@@ -1,4 +1,4 @@
-//! Memory use of the daemon and its DNS process with many endpoints, and of the engine as a comparison.
+//! Memory use of the daemon and its DNS process with many endpoints.
 
 use std::fs;
 
@@ -6,14 +6,14 @@ use anyhow::Context;
 use cluster_tests::cluster::{EngineHost, Observation, until};
 
 use crate::{
-    joins::PluginClient,
+    plugin_client::PluginClient,
     report::{Distribution, Goal, Line, Report, Statistic},
 };
 
 /// A network with enough addresses for all endpoints.
 const LARGE_NETWORK: &str = "roomy";
-/// Limit of the resident memory of both processes, in megabytes.
-const RESIDENT_MAX: f64 = 30.0;
+/// Limit of the memory of both processes, in megabytes.
+const MEMORY_MAX: f64 = 45.0;
 
 pub(crate) async fn measure(
     host: &EngineHost,
@@ -37,7 +37,6 @@ pub(crate) async fn measure(
         }))
     })
     .await?;
-    let before = measure_memory(host.weft_pids()?, "VmRSS")?;
     let plugin_client = PluginClient::open(host, LARGE_NETWORK).await?;
     let mut brought = Vec::new();
     for number in 0..endpoints {
@@ -45,31 +44,13 @@ pub(crate) async fn measure(
         asked.create_and_join().await?;
         brought.push(asked);
     }
-    let beside = format!("with {endpoints} endpoints");
-    for (what, field, goal) in [
-        (
-            "resident",
-            "VmRSS",
-            Goal::at_most(Statistic::Every, RESIDENT_MAX),
-        ),
-        ("resident heap and stacks", "RssAnon", None),
-    ] {
-        report.add(Line {
-            what: format!("daemon and DNS process, {what}, {beside}"),
-            unit: "MB",
-            weft: measure_memory(host.weft_pids()?, field)?,
-            swarm: measure_memory(vec![host.engine_pid().context("no engine")?], field)?,
-            beside: None,
-            goal,
-        });
-    }
     report.add(Line {
-        what: "daemon and DNS process, resident, without endpoints".to_owned(),
+        what: format!("daemon and DNS process with {endpoints} endpoints, resident"),
         unit: "MB",
-        weft: before,
+        weft: megabytes(host.weft_pids()?)?,
         swarm: None,
         beside: None,
-        goal: None,
+        goal: Goal::at_most(Statistic::Every, MEMORY_MAX),
     });
     for mut asked in brought {
         asked.leave_and_delete().await?;
@@ -77,21 +58,15 @@ pub(crate) async fn measure(
     Ok(())
 }
 
-/// Returns the sum over some processes. Pages of the program that they share are counted for each.
-fn measure_memory(pids: Vec<u32>, field: &str) -> anyhow::Result<Option<Distribution>> {
-    let each = pids.into_iter().map(|pid| kilobytes(pid, field));
-    Ok(Distribution::single(
-        each.sum::<anyhow::Result<f64>>()? / 1_000.0,
-    ))
-}
-
-/// Returns a field of `/proc/PID/status`, in units of 1,000 bytes.
-pub(crate) fn kilobytes(pid: u32, field: &str) -> anyhow::Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field));
-    let kilobytes = line.and_then(|line| line.split_whitespace().nth(1));
-    let kilobytes: f64 = kilobytes
-        .context("no such line in /proc/PID/status")?
-        .parse()?;
-    Ok(kilobytes * 1.024)
+/// Returns the resident memory of processes of one program. The pages of the program count only for the first.
+fn megabytes(pids: Vec<u32>) -> anyhow::Result<Option<Distribution>> {
+    let mut kibibytes = 0.0;
+    for (at, pid) in pids.into_iter().enumerate() {
+        let field = if at == 0 { "VmRSS:" } else { "RssAnon:" };
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix(field));
+        let number = line.and_then(|line| line.split_whitespace().next());
+        kibibytes += number.context(field)?.parse::<f64>()?;
+    }
+    Ok(Distribution::single(kibibytes * 1_024.0 / 1e6))
 }

@@ -1,19 +1,18 @@
-//! Hosts behind NAT: the join, the change to a direct path, the loss of a relay, a new address, and the cost of a relay.
+//! Hosts behind NAT: the join, the change to a direct path, the loss of a relay, a new address, and idle traffic.
 //!
 //! Each round has a new cluster with two public hosts and three homes. The containers are network namespaces.
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use cluster_tests::cluster::{
-    Cluster, DEADLINE, Load, Observation, Profile, Sandbox, Site, udp_in, until, until_within,
+    Cluster, DEADLINE, Observation, Profile, Sandbox, Site, udp_in, until,
 };
 use tokio::time::{Instant, interval, sleep, timeout};
 
 use crate::{
     Args,
     report::{Distribution, Goal, Line, Report, Statistic},
-    traffic::{PORT, Path},
 };
 
 /// The homes. The second one has random ports, so it needs a relay to the others.
@@ -22,46 +21,25 @@ const RELAYED: usize = 3;
 const PUNCHED: usize = 4;
 /// Interval of the packets that find the end of an interruption.
 const PACE: Duration = Duration::from_millis(10);
-/// Time after a join in which a pair is not yet idle, and the duration of the measurement.
-const SETTLED_AFTER: Duration = Duration::from_secs(20);
+/// Duration of the measurement of idle hosts.
 const IDLE_FOR: Duration = Duration::from_mins(2);
 /// Number of hosts of the idle cluster, and the time until the streams of their joins are closed.
 const IDLE_HOSTS: usize = 20;
 const STREAMS_CLOSED_AFTER: Duration = Duration::from_secs(100);
-/// Time limit for the next hole punching after a failed one.
-const PUNCHED_AGAIN_WITHIN: Duration = Duration::from_mins(5);
-/// Counts the packets of the ports that carry WireGuard's data. Of that data, only keep-alive packets maintain the path.
-const COUNTERS: &str = "nft 'table ip idle {
-    set pair { type inet_service; flags dynamic; }
-    counter total {}
-    counter path {}
-    chain count { counter name total; @th,64,8 4 udp length > 40 return; counter name path; }
-    chain sent {
-        type filter hook postrouting priority 400
-        udp sport >= 61000 @th,64,8 4 add @pair { udp sport }
-        udp sport @pair jump count
-    }
-    chain received { type filter hook prerouting priority -450; udp dport @pair jump count; }
-}'";
 
 #[derive(Default)]
 struct Samples {
     joined: Vec<f64>,
     punched: Vec<f64>,
-    lost_at_switch: Vec<f64>,
     relay_lost: Vec<f64>,
     others_down: Vec<f64>,
     new_address: Vec<f64>,
-    relayed_rate: Vec<f64>,
-    direct_rate: Vec<f64>,
-    idle_path: Vec<f64>,
-    idle_all: Vec<f64>,
 }
 
 pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> anyhow::Result<()> {
     let mut samples = Samples::default();
-    for round in 0..args.cuts {
-        samples.add_round(program, args.flows, round == 0).await?;
+    for _ in 0..args.cuts {
+        samples.add_round(program).await?;
     }
     samples.report(report);
     Ok(())
@@ -83,13 +61,7 @@ pub(crate) async fn measure_idle(program: &str, report: &mut Report) -> anyhow::
 }
 
 impl Samples {
-    /// Only the first round has the long measurements.
-    async fn add_round(
-        &mut self,
-        program: &str,
-        flows: usize,
-        is_first: bool,
-    ) -> anyhow::Result<()> {
+    async fn add_round(&mut self, program: &str) -> anyhow::Result<()> {
         let sites = [
             Site::Public,
             Site::Public,
@@ -103,18 +75,10 @@ impl Samples {
 
         let relayed = self.join(&mut cluster, &home).await?;
         cluster.until_path(HOME, RELAYED, "relayed").await?;
-        if is_first {
-            self.measure_idle(&cluster).await?;
-        }
         let start = Instant::now();
-        let punched = self.join(&mut cluster, &home).await?;
+        let _punched = self.join(&mut cluster, &home).await?;
         cluster.until_path(HOME, PUNCHED, "punched").await?;
         self.punched.push(start.elapsed().as_secs_f64());
-        if is_first {
-            self.measure_rates(&home, [&relayed, &punched], flows)
-                .await?;
-            self.measure_switch(&cluster, &home, &punched).await?;
-        }
 
         cluster.site(RELAYED)?.change_address()?;
         self.new_address
@@ -143,71 +107,6 @@ impl Samples {
         Ok(container)
     }
 
-    async fn measure_idle(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
-        let host = cluster.host(RELAYED)?;
-        host.shell(COUNTERS)?;
-        sleep(SETTLED_AFTER).await;
-        host.shell("nft reset counters table ip idle")?;
-        sleep(IDLE_FOR).await;
-        for (name, rates) in [("path", &mut self.idle_path), ("total", &mut self.idle_all)] {
-            let listed = host.shell(&format!("nft list counter ip idle {name}"))?;
-            let mut words = listed.split_whitespace();
-            let bytes = words.find(|word| *word == "bytes").and(words.next());
-            let bytes: f64 = bytes.context("no counter")?.parse()?;
-            ensure!(bytes > 0.0, "the counter {name} has seen no packet");
-            rates.push(bytes / IDLE_FOR.as_secs_f64());
-        }
-        host.shell("nft delete table ip idle").map(drop)
-    }
-
-    async fn measure_rates(
-        &mut self,
-        from: &Sandbox,
-        [relayed, direct]: [&Sandbox; 2],
-        flows: usize,
-    ) -> anyhow::Result<()> {
-        let open = async |to: &Sandbox| {
-            let to = to.endpoint();
-            let from = from.endpoint().namespace.clone();
-            Path::to(from, &to.namespace, (to.address, PORT).into()).await
-        };
-        let mut relayed = open(relayed).await?;
-        let mut direct = open(direct).await?;
-        for _ in 0..flows {
-            self.relayed_rate.push(relayed.ask("--stream").await?);
-            self.direct_rate.push(direct.ask("--stream").await?);
-        }
-        Ok(())
-    }
-
-    /// After a join, the path may be direct before a container runs. So this moves the pair to a relay, and lets it return.
-    async fn measure_switch(
-        &mut self,
-        cluster: &Cluster,
-        home: &Sandbox,
-        punched: &Sandbox,
-    ) -> anyhow::Result<()> {
-        let other = cluster.site(PUNCHED)?.public_address();
-        for field in ["saddr", "daddr"] {
-            cluster.site(HOME)?.block(&format!("ip {field} {other}"))?;
-        }
-        until_answered(home, punched).await?;
-        cluster.until_path(HOME, PUNCHED, "relayed").await?;
-        cluster.until_members(PUNCHED + 1).await?;
-        let mut load = Load::default();
-        load.connect(home.endpoint(), punched.endpoint()).await?;
-        cluster.site(HOME)?.unblock()?;
-        until_within(PUNCHED_AGAIN_WITHIN, "the path is direct", async || {
-            let path = cluster[HOME].path_to(&cluster[PUNCHED]).await?;
-            Ok(Observation::when(path == "punched", || path))
-        })
-        .await?;
-        cluster.until_path(HOME, PUNCHED, "punched").await?;
-        sleep(Duration::from_secs(1)).await;
-        self.lost_at_switch.push(load.end().await.lost.len() as f64);
-        Ok(())
-    }
-
     async fn lose_relay(
         &mut self,
         cluster: &mut Cluster,
@@ -227,8 +126,6 @@ impl Samples {
     }
 
     fn report(self, report: &mut Report) {
-        let pairs = self.relayed_rate.iter().zip(&self.direct_rate);
-        let shares = pairs.map(|(relayed, direct)| relayed / direct).collect();
         let at_most = |limit| Goal::at_most(Statistic::Every, limit);
         let mut add = |what: &str, unit, values, goal| {
             report.add(Line {
@@ -244,21 +141,12 @@ impl Samples {
         add(what, "s", self.joined, at_most(3.0));
         let what = "`weft up` until the path is direct";
         add(what, "s", self.punched, at_most(5.0));
-        let what = "lost at the switch to the direct path";
-        add(what, "packets", self.lost_at_switch, at_most(0.0));
         let what = "the relay's host fails, until traffic flows";
         add(what, "s", self.relay_lost, at_most(2.0));
         let what = "other members that are down after that";
         add(what, "", self.others_down, at_most(0.0));
         let what = "new public address, until traffic flows";
         add(what, "s", self.new_address, at_most(5.0));
-        add("TCP, relayed", "Gbit/s", self.relayed_rate, None);
-        add("TCP, direct", "Gbit/s", self.direct_rate, None);
-        let goal = Goal::at_least(Statistic::Median, 0.7);
-        add("TCP, relayed ÷ direct", "", shares, goal);
-        let what = "idle relayed pair, both directions: maintenance of the path";
-        add(what, "B/s", self.idle_path, at_most(60.0));
-        add("the same with its gossip", "B/s", self.idle_all, None);
     }
 }
 

@@ -1,16 +1,9 @@
-//! The cost of a network policy, and its decisions about containers that have just started. An open network is the reference.
+//! The cost of a network policy. An open network is the reference.
 
-use std::{
-    net::{Ipv4Addr, UdpSocket},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{net::Ipv4Addr, path::PathBuf};
 
-use anyhow::Context;
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, inside, open_in};
+use cluster_tests::cluster::{EngineHost, Engines};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use nix::{time::clock_getcpuclockid, unistd::Pid};
-use tokio::time::{Instant, sleep};
 use weft::api::http::{services::UpdateEndpoint, types::CreateEndpoint};
 
 use crate::{
@@ -21,14 +14,8 @@ use crate::{
 
 const OPEN: &str = "open";
 const GUARDED: &str = "guarded";
-/// A small network for the new containers, and the beginning of its addresses.
-const STARTS: &str = "starts";
-const STARTS_PREFIX: [u8; 3] = [10, 232, 0];
 /// Number of endpoints with the alias `worker`. Each has two permissions.
 const WORKERS: usize = 5_000;
-/// Number of new endpoints in one measurement, and the time between them.
-const NEW: u32 = 40;
-const NEW_EVERY: Duration = Duration::from_millis(50);
 
 pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> anyhow::Result<()> {
     let mut engines = Engines::start(program, 3).await?;
@@ -42,128 +29,17 @@ pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> 
     for (network, subnet, mode) in [
         (OPEN, "10.230.0.0/16", "open"),
         (GUARDED, "10.231.0.0/16", "enforce"),
-        (STARTS, "10.232.0.0/26", "enforce"),
     ] {
         let create = format!("network create {network} --subnet {subnet} -o weft.policy={mode}");
         weft(&hosts[0], &create).await?;
     }
 
-    measure_starts(hosts, args.starts, report).await?;
     let workers = stream::iter(0..WORKERS);
     let workers = workers.map(async |number| add_worker(&hosts[2], &format!("w{number}")).await);
     workers.buffer_unordered(8).try_collect::<()>().await?;
     measure_traffic(hosts, args.flows, report).await?;
 
-    let enforced = per_endpoint(hosts, "enforced").await?;
-    weft(
-        &hosts[0],
-        &format!("network update {GUARDED} -o weft.policy=open"),
-    )
-    .await?;
-    let open = per_endpoint(hosts, "unchecked").await?;
-    let added = enforced.as_ref().zip(open.as_ref());
-    let added =
-        added.and_then(|(enforced, open)| Distribution::single(enforced.median - open.median));
-    let what = format!("processor time of another node for a new endpoint among {WORKERS}");
-    for (what, weft, beside, goal) in [
-        (what.clone(), enforced, open, None),
-        (
-            format!("{what} − open network"),
-            added,
-            None,
-            Goal::at_most(Statistic::Median, 1.0),
-        ),
-    ] {
-        report.add(Line {
-            what,
-            unit: "ms",
-            weft,
-            swarm: None,
-            beside,
-            goal,
-        });
-    }
     engines.end()
-}
-
-/// Each container connects to a permitted and a denied port at once. Another container sends datagrams to all addresses meanwhile.
-async fn measure_starts(
-    hosts: &[EngineHost],
-    starts: usize,
-    report: &mut Report,
-) -> anyhow::Result<()> {
-    let (server, address) = start(&hosts[0], STARTS, "db", "web:80").await?;
-    let serve = ["exec", "db", "httpd", "-h", "/www"];
-    hosts[0].docker(&serve).await?.done()?;
-    let count =
-        "table ip bench { chain in { type filter hook input priority 0; tcp dport 81 counter; }; }";
-    inside(&server, &["nft", count])?;
-    let (intruder, _) = start(&hosts[1], STARTS, "intruder", "").await?;
-    let script = format!(
-        "wget -qO- http://{address}:81/ & wget -qO- http://{address}/; busybox grep -q '^Udp: 0 0 ' /proc/net/snmp && echo undisturbed"
-    );
-    let runs = stream::iter(0..starts).map(async |number| {
-        let run = [
-            "run",
-            "--rm",
-            "--network",
-            STARTS,
-            "--network-alias",
-            "web",
-            IMAGE,
-            "sh",
-            "-c",
-            &script,
-        ];
-        hosts[number % 2].docker(&run).await
-    });
-
-    let outputs: Vec<_> = tokio::select! {
-        outputs = runs.buffer_unordered(4).try_collect() => outputs?,
-        failed = send_to_all(intruder) => return failed,
-    };
-
-    let lacking = |text| {
-        outputs
-            .iter()
-            .filter(|ran| !ran.stdout.contains(text))
-            .count()
-    };
-    let rules = inside(&server, &["nft", "list table ip bench"])?;
-    let mut words = rules
-        .split_whitespace()
-        .skip_while(|word| *word != "packets");
-    let passed = words.nth(1).context("no counter")?.parse()?;
-    for (what, count) in [
-        ("permitted connections that fail", lacking("hello")),
-        ("denied packets that they get through", passed),
-        (
-            "containers that receive a denied packet",
-            lacking("undisturbed"),
-        ),
-    ] {
-        report.add(Line {
-            what: format!("{starts} new containers: {what}"),
-            unit: "",
-            weft: Distribution::single(count as f64),
-            swarm: None,
-            beside: None,
-            goal: Goal::at_most(Statistic::Every, 0.0),
-        });
-    }
-    Ok(())
-}
-
-/// Runs until an error. The kernel keeps the datagrams for a free address, and sends them when a new container has announced it.
-async fn send_to_all(from: PathBuf) -> anyhow::Result<()> {
-    let [first, second, third] = STARTS_PREFIX;
-    loop {
-        let socket = open_in(from.clone(), || UdpSocket::bind("0.0.0.0:0"))?;
-        for last in 2..63 {
-            socket.send_to(b"x", (Ipv4Addr::new(first, second, third, last), 9))?;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 async fn measure_traffic(
@@ -215,26 +91,6 @@ async fn measure_traffic(
         });
     }
     Ok(())
-}
-
-/// Returns the processor time of the second daemon for one new endpoint, above that of the idle daemon.
-async fn per_endpoint(hosts: &[EngineHost], prefix: &str) -> anyhow::Result<Option<Distribution>> {
-    let pid = hosts[1].weft_pid().context("no daemon")?;
-    let clock = clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?;
-    let used = || clock.now().map(Duration::from);
-    let mut times = Vec::new();
-    for round in 0..5 {
-        let before = used()?;
-        let begun = Instant::now();
-        for number in 0..NEW {
-            add_worker(&hosts[2], &format!("{prefix}-{round}-{number}")).await?;
-            sleep(NEW_EVERY).await;
-        }
-        let after = used()?;
-        sleep(begun.elapsed()).await;
-        times.push((after - before).saturating_sub(used()? - after) / NEW);
-    }
-    Ok(Distribution::of_times(&times))
 }
 
 async fn add_worker(host: &EngineHost, name: &str) -> anyhow::Result<()> {

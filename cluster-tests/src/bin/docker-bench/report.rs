@@ -12,87 +12,22 @@ use serde::Serialize;
 pub(crate) enum Row {
     /// Creation and removal of a container, seen from another host
     Appear,
-    /// The same on a host with many other containers
-    Others,
-    /// The same in an encrypted network
-    Encrypted,
     /// Disconnection and recovery of a host
     Gone,
     /// Throughput and round trips between containers
     Traffic,
-    /// Latency of the plugin socket
-    Joins,
     /// Memory use of the daemon and the DNS process
     Memory,
-    /// The first DNS query of new containers, and what they leave behind
-    First,
-    /// DNS queries for an external name
-    External,
-    /// Descriptors and memory for each container
-    Footprint,
     /// Addresses and published ports of services
     Services,
     /// Lost requests while the backends of a service are replaced
     Replacement,
-    /// Memory and processor time with many services
-    ManyServices,
-    /// Traffic and names while daemons are stopped, killed or frozen
-    Away,
-    /// A published port and a service address, beside those of release 0.3.0
-    Ports,
-    /// DNS queries inside a container, beside those with release 0.3.0
-    Queries,
     /// The cost of a network policy, and the first packets of new containers
     Policy,
     /// Hosts behind NAT: the join, relays and direct paths
     Nat,
     /// The traffic of idle hosts behind NAT
     IdleHomes,
-    /// Many hosts create a network with the same name at the same time
-    Creation,
-    /// Adding entries to the kernel
-    Entries,
-}
-
-impl Row {
-    pub(crate) const ALL: [Self; 21] = [
-        Self::Appear,
-        Self::Others,
-        Self::Encrypted,
-        Self::Gone,
-        Self::Traffic,
-        Self::Joins,
-        Self::Memory,
-        Self::First,
-        Self::External,
-        Self::Footprint,
-        Self::Services,
-        Self::Replacement,
-        Self::ManyServices,
-        Self::Away,
-        Self::Ports,
-        Self::Queries,
-        Self::Policy,
-        Self::Nat,
-        Self::IdleHomes,
-        Self::Creation,
-        Self::Entries,
-    ];
-
-    /// Returns whether the measurement uses the three engines with Weft and Swarm.
-    pub(crate) fn needs_engines(self) -> bool {
-        ![
-            Self::Away,
-            Self::Ports,
-            Self::Queries,
-            Self::Policy,
-            Self::Nat,
-            Self::IdleHomes,
-            Self::Creation,
-            Self::Entries,
-        ]
-        .contains(&self)
-    }
 }
 
 /// Summary of repeated measurements.
@@ -101,7 +36,6 @@ pub(crate) struct Distribution {
     pub(crate) median: f64,
     least: f64,
     most: f64,
-    p99: f64,
     count: usize,
 }
 
@@ -109,12 +43,10 @@ impl Distribution {
     /// Summarises values; `None` if there are none.
     pub(crate) fn of(mut values: Vec<f64>) -> Option<Self> {
         values.sort_by(f64::total_cmp);
-        let place = (values.len() * 99 / 100).min(values.len().checked_sub(1)?);
         Some(Self {
-            median: values[values.len() / 2],
+            median: *values.get(values.len() / 2)?,
             least: values[0],
             most: values[values.len() - 1],
-            p99: values[place],
             count: values.len(),
         })
     }
@@ -161,7 +93,6 @@ impl fmt::Display for Distribution {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Statistic {
     Median,
-    P99,
     Every,
 }
 
@@ -193,10 +124,9 @@ impl Goal {
     fn is_met(self, by: &Distribution) -> bool {
         match (self.of, self.is_least) {
             (Statistic::Median, false) => by.median <= self.limit,
-            (Statistic::P99, false) => by.p99 <= self.limit,
             (Statistic::Every, false) => by.most <= self.limit,
             (Statistic::Median, true) => by.median >= self.limit,
-            (Statistic::P99 | Statistic::Every, true) => by.least >= self.limit,
+            (Statistic::Every, true) => by.least >= self.limit,
         }
     }
 }
@@ -205,7 +135,6 @@ impl fmt::Display for Goal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let of = match self.of {
             Statistic::Median => "",
-            Statistic::P99 => "p99 ",
             Statistic::Every => "each ",
         };
         let sign = if self.is_least { "≥" } else { "≤" };

@@ -40,7 +40,7 @@ const ROUND_TRIP_MAX: f64 = 1.05;
 pub(crate) struct Path {
     from: PathBuf,
     to: SocketAddr,
-    _answers: Option<Child>,
+    _answers: Child,
     gigabits: Vec<f64>,
     trips: Vec<f64>,
 }
@@ -161,25 +161,17 @@ impl Path {
         let ready = BufReader::new(stdout).lines().next_line().await?;
         ensure!(ready.is_some(), "the responder did not start");
         let mut path = Self {
-            _answers: Some(answers),
-            ..Self::without_responder(from, to)
+            from,
+            to,
+            _answers: answers,
+            gigabits: Vec::new(),
+            trips: Vec::new(),
         };
         // The first packets establish the path. A flow that begins before the rules of Swarm's mesh is never translated.
         if path.ask("--ping").await.is_err() {
             path.ask("--ping").await?;
         }
         Ok(path)
-    }
-
-    /// Returns a path to the responder of another one.
-    pub(crate) fn without_responder(from: PathBuf, to: SocketAddr) -> Self {
-        Self {
-            from,
-            to,
-            _answers: None,
-            gigabits: Vec::new(),
-            trips: Vec::new(),
-        }
     }
 
     pub(crate) async fn ask(&mut self, what: &str) -> anyhow::Result<f64> {

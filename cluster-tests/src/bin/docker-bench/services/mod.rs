@@ -1,8 +1,6 @@
 //! Services: how soon requests follow their backends, and the cost of their addresses and ports. Swarm is measured if the kernel has
 //! IPVS, as in `cluster-tests/guest`.
 
-pub(crate) mod many;
-pub(crate) mod ports;
 mod requests;
 mod swarm;
 
@@ -25,11 +23,11 @@ use crate::{
     traffic::{PORT, Path},
 };
 
-/// A backend, which responds with its number. It closes its port half a second after SIGTERM, so its backlog is empty.
+/// A backend, which responds with its number. It closes its port half a second after SIGTERM, or at once with `DELAY=0`.
 const SERVER: [&str; 3] = [
     "sh",
     "-c",
-    "echo $NUMBER >/www/index.html; httpd -f -h /www & trap 'sleep .5; kill $!; exit' TERM; wait",
+    "echo $NUMBER >/www/index.html; httpd -f -h /www & trap '[ \"$DELAY\" = 0 ] || sleep .5; kill $!; sleep .5; exit' TERM; wait",
 ];
 /// A removed backend counts as gone after this many time limits of a request without it.
 const SETTLED: u32 = 50;
@@ -124,20 +122,15 @@ pub(crate) async fn measure_replacement(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     let service = serde_json::from_value(json!({ "name": "web", "publish": ["8080:80"] }))?;
-    let service = hosts[0].client().service_create(WEFT, &service).await?;
-    let client = ServiceClient::start(
-        hosts,
-        WEFT,
-        *service.addresses.first().context("no address")?,
-    )
-    .await?;
+    hosts[0].client().service_create(WEFT, &service).await?;
     let outside = PathBuf::from(format!(
         "/proc/{}/ns/net",
         hosts[0].engine_pid().context("no engine")?
     ));
     let entry = SocketAddr::new(hosts[1].address().parse()?, 8080);
-    let start = async |host, count| {
+    let start = async |host, count, delay| {
         let check = [
+            delay,
             "--health-interval=200ms",
             "--health-cmd=wget -qO- 127.0.0.1",
         ];
@@ -151,20 +144,24 @@ pub(crate) async fn measure_replacement(
         })
         .await
     };
-    for (host, count) in hosts.iter().zip(1..) {
-        start(host, count).await?;
-    }
-    for (what, from, to) in [
-        ("service address", &client.namespace, client.web),
-        ("published port", &outside, entry),
+    for (what, delay, goal) in [
+        (
+            "half a second later",
+            "--env=DELAY=.5",
+            Goal::at_most(Statistic::Every, 0.0),
+        ),
+        ("at once", "--env=DELAY=0", None),
     ] {
-        let requests = Requests::start(from, to, Duration::from_secs(5));
+        for (host, count) in hosts.iter().zip(1..) {
+            start(host, count, delay).await?;
+        }
+        let requests = Requests::start(&outside, entry, Duration::from_secs(5));
         let mut replaced = 0;
         while requests.responses.borrow().len() < REQUESTS_MIN {
             for host in hosts {
                 host.docker(&["stop", "web1"]).await?.done()?;
                 net::remove(host, "web1").await?;
-                start(host, hosts.len()).await?;
+                start(host, hosts.len(), delay).await?;
                 replaced += 1;
             }
         }
@@ -172,14 +169,13 @@ pub(crate) async fn measure_replacement(
         drop(requests);
         let lost = all.iter().filter(|response| response.1.is_none()).count();
         let what = format!(
-            "{what}: lost of {} requests in {replaced} replacements",
+            "published port, closed {what}: lost of {} requests in {replaced} replacements",
             all.len()
         );
-        let goal = Goal::at_most(Statistic::Every, 0.0);
         report.add(line(&what, "", Distribution::single(lost as f64), goal));
-    }
-    for host in hosts {
-        net::remove(host, "web1").await?;
+        for host in hosts {
+            net::remove(host, "web1").await?;
+        }
     }
     Ok(hosts[0].client().service_remove(WEFT, "web").await?)
 }
