@@ -22,6 +22,8 @@ const START: &str = "exec chromium-headless-shell --no-sandbox --disable-gpu --n
     --host-resolver-rules='MAP * ~NOTFOUND, EXCLUDE 127.0.0.1' --window-size=1200,760 --user-data-dir=\"$1\" \
     --remote-debugging-pipe 3<&0 4>&1 </dev/null >/dev/null 2>&1";
 
+const NETWORK_CHANGED: &str = "net::ERR_NETWORK_CHANGED";
+
 /// A browser with one page. It is killed on drop.
 pub struct Browser {
     process: Child,
@@ -29,6 +31,8 @@ pub struct Browser {
     output: BufReader<ChildStdout>,
     session: Value,
     calls: u64,
+    /// Whether the browser has cancelled a request because an address of this machine has changed.
+    has_cancelled: bool,
     _profile: TempDir,
 }
 
@@ -68,6 +72,7 @@ impl Browser {
             process,
             session: Value::Null,
             calls: 0,
+            has_cancelled: false,
             _profile: profile,
         };
         let page = browser
@@ -78,11 +83,23 @@ impl Browser {
         Ok(browser)
     }
 
-    /// Opens an address.
+    /// Opens an address, and waits until its files are loaded.
+    ///
+    /// Chromium cancels new connections when an address of this machine changes, as it does when another test starts a container.
+    /// Only then is the page loaded again.
     pub async fn open(&mut self, url: &str) -> anyhow::Result<()> {
-        self.call("Page.navigate", json!({ "url": url }))
-            .await
-            .map(drop)
+        self.call("Network.enable", json!({})).await?;
+        self.call("Page.navigate", json!({ "url": url })).await?;
+        until("the page is loaded", async || {
+            let state = self.evaluate("document.readyState").await?;
+            if std::mem::take(&mut self.has_cancelled) {
+                self.call("Page.reload", json!({})).await?;
+                return Ok(Observation::NotYet(NETWORK_CHANGED.to_owned()));
+            }
+            Ok(Observation::when(state == "complete", || state.to_string()))
+        })
+        .await?;
+        self.call("Network.disable", json!({})).await.map(drop)
     }
 
     /// Returns the value of an expression, or of its promise.
@@ -131,6 +148,9 @@ impl Browser {
             timeout(DEADLINE, self.output.read_until(0, &mut message)).await??;
             ensure!(message.pop().is_some(), "the browser has ended");
             let mut message: Value = serde_json::from_slice(&message)?;
+            // The page itself repeats its requests for data.
+            self.has_cancelled |= message["params"]["errorText"] == NETWORK_CHANGED
+                && message["params"]["type"] != "Fetch";
             if message["id"] == self.calls {
                 ensure!(message["error"].is_null(), "{method}: {message}");
                 return Ok(message["result"].take());
