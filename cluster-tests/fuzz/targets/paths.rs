@@ -132,6 +132,7 @@ fuzz_target!(|input: (bool, Vec<Step>)| {
         .node
         .enable_paths(world.now, settings, PathPlan::default());
     let mut calls = VecDeque::new();
+    check(&mut world, &mut calls);
     for step in steps.into_iter().take(STEPS_MAX) {
         step.take(&mut world, &mut calls);
         check(&mut world, &mut calls);

@@ -1,8 +1,6 @@
 //! Entries of other nodes in Weft's own tables: their records, the labels in them, and the policy that follows from them.
 #![no_main]
 
-use std::collections::BTreeSet;
-
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use weft::core::{
@@ -55,7 +53,7 @@ enum Content<'a> {
 
 fuzz_target!(|entries: Vec<(bool, u8, Content<'_>)>| {
     let mut elements = PolicyElements::new(NodeId(1), AllowList::default());
-    let mut kernel = BTreeSet::new();
+    let mut kernel = elements.take_change().added;
     for (is_own, endpoint, content) in entries {
         let id = EndpointId((endpoint % ENDPOINT_COUNT).into());
         let (table, value) = content.encode(id);
