@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     time::Duration,
 };
 
@@ -289,6 +289,36 @@ async fn drain_counts_connections_without_a_service_or_fails() -> anyhow::Result
     );
     drop(open);
     weft(node, "endpoint drain box --wait").await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and ip"]
+async fn drain_does_not_wait_for_a_client_whose_server_has_closed() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    let node = &cluster[0];
+    let service = addresses(&weft(node, "service create app web").await?)?;
+    let backend = Backend::start(node, "box").await?;
+    let client = join(&cluster, 0, "app", "client").await?.sandbox;
+    let listener = open_in(backend.sandbox.path(), || TcpListener::bind("[::]:81"))?;
+    let (mut pool, mut accepted) = (Vec::new(), Vec::new());
+    for address in service {
+        until_served_by(&client, (address, 80), &["box"]).await?;
+        pool.push(open_in(client.path(), move || {
+            TcpStream::connect((address, 81))
+        })?);
+        accepted.push(listener.accept()?);
+    }
+    node.run_line("endpoint drain box --wait --timeout 1s")
+        .await?
+        .refused(6, &["still has 2"])?;
+
+    drop(accepted);
+
+    // The kernel would forget these connections after 60 s.
+    weft(node, "endpoint drain box --wait --timeout 30s").await?;
+    drop(pool);
     cluster.end().await
 }
 

@@ -37,8 +37,13 @@ const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
+/// Marks the direction that has sent the first FIN.
+const IP_CT_TCP_FLAG_CLOSE_INIT: u8 = 0x04;
+/// The TCP state after the first FIN has been acknowledged.
+const CLOSE_WAIT: u8 = 5;
 /// The TCP states from `SYN_SENT` to `CLOSE_WAIT`, in which one side can still send data.
-const OPEN: RangeInclusive<u8> = 1..=5;
+const OPEN: RangeInclusive<u8> = 1..=CLOSE_WAIT;
 /// The states in which the kernel takes a new SYN for a part of the old connection, and that end only after minutes without an
 /// answer: `SYN_SENT`, `SYN_RECV`, `FIN_WAIT`, `CLOSE_WAIT` and `LAST_ACK`.
 const UNFINISHED: [u8; 5] = [1, 2, 4, 5, 6];
@@ -48,6 +53,7 @@ pub(in crate::linux) struct TrackedConnection {
     pub(in crate::linux) client: SocketAddr,
     pub(in crate::linux) flow: Flow,
     tcp_state: Option<u8>,
+    has_server_closed_first: bool,
     /// The tuple by which the kernel finds it.
     original: Vec<u8>,
 }
@@ -56,6 +62,12 @@ impl TrackedConnection {
     /// Returns whether it is a TCP connection on which one side can still send data.
     pub(in crate::linux) fn is_open(&self) -> bool {
         self.tcp_state.is_some_and(|state| OPEN.contains(&state))
+    }
+
+    /// Returns whether it is a TCP connection on which the server can still send data. A client can keep its side open for long
+    /// after the server's close, for example in a connection pool.
+    pub(in crate::linux) fn is_open_at_server(&self) -> bool {
+        self.is_open() && !(self.has_server_closed_first && self.tcp_state == Some(CLOSE_WAIT))
     }
 
     /// Returns whether it is a UDP flow, or a TCP connection that is being opened or closed.
@@ -91,7 +103,7 @@ impl TrackedConnection {
             return None;
         }
         let server_port = path(&[CTA_TUPLE_REPLY, CTA_TUPLE_PROTO, CTA_PROTO_SRC_PORT])?;
-        let state = path(&[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
+        let of_tcp = |kind| path(&[CTA_PROTOINFO, CTA_PROTOINFO_TCP, kind])?.first();
         Some(Self {
             client: SocketAddr::new(
                 address(CTA_TUPLE_ORIG, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
@@ -104,7 +116,9 @@ impl TrackedConnection {
                 server: address(CTA_TUPLE_REPLY, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
                 server_port: u16::decode(server_port)?,
             },
-            tcp_state: state.and_then(|state| state.first().copied()),
+            tcp_state: of_tcp(CTA_PROTOINFO_TCP_STATE).copied(),
+            has_server_closed_first: of_tcp(CTA_PROTOINFO_TCP_FLAGS_REPLY)
+                .is_some_and(|flags| flags & IP_CT_TCP_FLAG_CLOSE_INIT != 0),
             original: path(&[CTA_TUPLE_ORIG])?.to_vec(),
         })
     }

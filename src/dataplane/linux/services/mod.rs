@@ -274,12 +274,12 @@ impl KernelBalancer {
         Ok(())
     }
 
-    /// Returns the number of open TCP connections to these backends of this host.
+    /// Returns the number of TCP connections on which these backends of this host can still send.
     pub async fn open_connections(&self, backends: &BTreeSet<IpAddr>) -> io::Result<usize> {
         let mut count = 0;
         for family in families_of(backends) {
             let listed = conntrack::list(self.table(family), family, PortProtocol::Tcp).await?;
-            let open = listed.iter().filter(|found| found.is_open());
+            let open = listed.iter().filter(|found| found.is_open_at_server());
             count += open
                 .filter(|found| backends.contains(&found.flow.server))
                 .count();
