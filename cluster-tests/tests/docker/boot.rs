@@ -71,6 +71,10 @@ async fn container_has_names_and_permissions_while_another_one_delays_the_engine
         "--network app --network-alias store --label weft.allow=any --restart always",
     )
     .await?;
+    let create = ["network", "create", "back", "-o", "weft.policy=enforce"];
+    host.weft(&create).await?.done()?;
+    until_driver(host, "back", "weft").await?;
+    docker(host, "network connect back shop").await?;
     until_first(&engines.hosts()[1], "--network app", "store").await?;
 
     fs::write(&hold, "")?;
@@ -85,6 +89,8 @@ async fn container_has_names_and_permissions_while_another_one_delays_the_engine
     let reached = reached.await;
     fs::remove_file(hold)?;
     reached?;
+    let log = engines.hosts()[0].logged();
+    ensure!(log.contains("ignores gw_priority"), "{log}");
     until_running(&engines.hosts()[0], &["shop", "slow"]).await?;
     engines.end()
 }

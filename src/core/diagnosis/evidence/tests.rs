@@ -8,7 +8,7 @@ use crate::{
         firewall::Opening,
         packets::{PacketFilter, PacketHook, Passage, PassageEnd, TracedPacket, TracedRule},
     },
-    model::{Port, PortProtocol},
+    model::{Mac, Name, Port, PortProtocol},
 };
 
 const VXLAN: Port = Port {
@@ -128,6 +128,36 @@ fn route_through_lo_is_a_cause_unless_the_address_is_a_loopback_address() {
 
     assert!(cause([192, 0, 2, 2]).is_some());
     assert_eq!(cause([127, 0, 0, 2]), None);
+}
+
+#[test]
+fn only_a_container_gets_the_hint_that_weft_has_set_arp_ignore() {
+    let has_hint = |kind| {
+        let mut facts = sender(PassageEnd::Passed);
+        facts.kind = kind;
+        facts.settings = vec![("ipv4/conf/all/arp_ignore".to_owned(), "8", "0")];
+        let cause = format!("{:?}", facts.report().cause);
+        assert!(cause.contains("arp_ignore = 8"), "{cause}");
+        cause.contains("start Docker")
+    };
+    let expected = ExpectedInterface {
+        network: Name::new("app").unwrap(),
+        endpoint: Name::new("web").unwrap(),
+        mac: Mac([2, 0, 0, 0, 0, 1]),
+        addresses: Vec::new(),
+        peer_mac: None,
+    };
+    let actual = ContainerInterface {
+        name: "eth0".to_owned(),
+        is_up: true,
+        has_carrier: true,
+        uses_arp: true,
+        mac: Some(expected.mac),
+        addresses: Vec::new(),
+    };
+
+    assert!(has_hint(PlaceKind::Container(expected, Some(actual))));
+    assert!(!has_hint(PlaceKind::Network));
 }
 
 fn dropped() -> PassageEnd {
