@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-
 use crate::{
     measure::{ResourceUse, Sample},
     systems::Contender,
@@ -11,7 +9,7 @@ use crate::{
 
 /// The results of one system with one number of nodes. Times are in milliseconds; they are `None` if they fall on a
 /// lost write, which counts as slower than all others.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct SystemResults {
     /// The system and its settings.
     pub system: String,
@@ -21,12 +19,8 @@ pub struct SystemResults {
     pub rounds: usize,
     /// Number of writes that did not reach all nodes within the limit.
     pub lost: usize,
-    /// Minimum time until a write reached all nodes.
-    pub min_ms: Option<f64>,
-    /// Median time.
+    /// Median time until a write reached all nodes.
     pub median_ms: Option<f64>,
-    /// 99th percentile.
-    pub p99_ms: Option<f64>,
     /// Maximum time.
     pub max_ms: Option<f64>,
     /// Average bytes that a node sends per write, above its idle traffic; `None` if that varies too much to measure them.
@@ -62,9 +56,7 @@ impl SystemResults {
             nodes,
             rounds: rounds.len(),
             lost: rounds.iter().filter(|round| round.is_none()).count(),
-            min_ms: at(0.0),
             median_ms: at(0.5),
-            p99_ms: at(0.99),
             max_ms: at(1.0),
             bytes_per_update: (least > 0.0 && bytes > spread).then_some(bytes),
             bytes_per_update_spread: spread,

@@ -5,14 +5,14 @@
     reason = "it is a command line tool"
 )]
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
 use peers::{
     figures::SystemResults,
     measure::{Plan, Sample, sample},
-    plot, report,
+    report,
     systems::contenders,
 };
 
@@ -37,12 +37,6 @@ struct Args {
     /// Measure only systems whose name contains this text
     #[arg(long, value_name = "NAME")]
     only: Option<String>,
-    /// Print one JSON object per table row
-    #[arg(long)]
-    json: bool,
-    /// Write a diagram to this SVG file
-    #[arg(long, value_name = "FILE")]
-    svg: Option<PathBuf>,
 }
 
 #[tokio::main]
@@ -53,16 +47,7 @@ async fn main() -> anyhow::Result<()> {
         rows.extend(measure(&args, usize::from(*nodes)).await?);
     }
     ensure!(!rows.is_empty(), "no system matches --only");
-    if args.json {
-        for row in &rows {
-            println!("{}", serde_json::to_string(row)?);
-        }
-    } else {
-        println!("{}", report::table(&rows));
-    }
-    if let Some(path) = &args.svg {
-        plot::draw(&rows, path)?;
-    }
+    println!("{}", report::table(&rows));
     Ok(())
 }
 

@@ -50,7 +50,7 @@ pub fn table(rows: &[SystemResults]) -> String {
 }
 
 /// Formats a time with its significant digits.
-pub fn milliseconds(time: f64) -> String {
+fn milliseconds(time: f64) -> String {
     if time < 10.0 {
         format!("{time:.1}")
     } else {
@@ -69,9 +69,7 @@ mod tests {
             nodes: 16,
             rounds: 20,
             lost: 1,
-            min_ms: Some(0.5),
             median_ms: Some(1.234),
-            p99_ms: None,
             max_ms: None,
             bytes_per_update: Some(1_000.4),
             bytes_per_update_spread: 9.6,

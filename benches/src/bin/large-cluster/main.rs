@@ -51,9 +51,6 @@ struct Args {
     /// A program of Weft and the title of its column; may be repeated
     #[arg(long, value_name = "TITLE=PATH", value_parser = titled)]
     weft: Vec<(String, PathBuf)>,
-    /// Run this program of Weft instead on every second node, such as an earlier release
-    #[arg(long, value_name = "PATH", conflicts_with = "serf")]
-    mixed_with: Option<PathBuf>,
     /// Also measure the program `serf`
     #[arg(long)]
     serf: bool,
@@ -63,9 +60,6 @@ struct Args {
     /// Number of runs with the last size. The results are their medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     runs: u8,
-    /// Encrypt the traffic of endpoints, with WireGuard in userspace
-    #[arg(long)]
-    encrypted: bool,
     /// Draw the main figures over the number of nodes. All sizes except the last then run only the workloads of the plot
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
@@ -78,10 +72,8 @@ struct Args {
 #[derive(Serialize, Deserialize)]
 struct Run {
     system: System,
-    mixed_with: Option<PathBuf>,
     nodes: u8,
     workloads: Vec<Workload>,
-    encrypted: bool,
     logs: Option<PathBuf>,
 }
 
@@ -112,10 +104,8 @@ async fn main() -> anyhow::Result<ExitCode> {
             let logs = args.logs.as_ref();
             let run = Run {
                 system: system.clone(),
-                mixed_with: args.mixed_with.clone(),
                 nodes,
                 workloads: workloads.clone(),
-                encrypted: args.encrypted,
                 logs: logs.map(|logs| logs.join(format!("{title}-{nodes}"))),
             };
             let record = |figure: Figure| {

@@ -314,11 +314,7 @@ impl MeasuredCluster {
     }
 
     async fn create_network(&self, subnets: Value) -> anyhow::Result<()> {
-        let options = match self.run.encrypted {
-            true => json!({ "encrypted": "true" }),
-            false => json!({}),
-        };
-        let network = json!({ "name": NETWORK, "subnets": subnets, "options": options });
+        let network = json!({ "name": NETWORK, "subnets": subnets });
         repeated(1, "POST", "networks", network).await?;
         let path = format!("networks/{NETWORK}?wait_ms=30000");
         let hosts = self.hosts.all();
@@ -390,9 +386,7 @@ impl MeasuredCluster {
             let mut command = hosts::command(host).into_std();
             launcher::log_to(&mut command, &logs.join(format!("n{host}.log")))?;
             command.args(["sh", "-c", r#"read _; exec "$@""#, "sh"]);
-            let other = self.run.mixed_with.clone().filter(|_| host % 2 == 0);
-            let system = other.map_or_else(|| self.run.system.clone(), System::Weft);
-            system.add_daemon(&mut command, host, &self.token);
+            self.run.system.add_daemon(&mut command, host, &self.token);
             if !self.is_weft() {
                 command.stdout(Stdio::piped());
             }
