@@ -23,6 +23,7 @@ use weft_lab::local::launcher::{self, NodeFiles, NodeProcess, UpArguments};
 
 use super::{
     command::{CommandOutput, run},
+    memory::ProcessMemory,
     outage::{dns_process, process_at},
     until::{Observation, until},
 };
@@ -425,23 +426,17 @@ impl Node {
 
     /// Returns the resident memory in bytes.
     pub fn resident(&self) -> anyhow::Result<u64> {
-        self.memory("VmRSS:")
+        Ok(self.memory()?.resident)
     }
 
     /// Returns the resident memory without the program file, which is much larger in a debug build.
     pub fn allocated(&self) -> anyhow::Result<u64> {
-        self.memory("RssAnon:")
+        Ok(self.memory()?.allocated)
     }
 
-    fn memory(&self, field: &str) -> anyhow::Result<u64> {
-        let pid = self
-            .pid()
-            .with_context(|| format!("{} is not running", self.name))?;
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix(field));
-        let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB"));
-        let kilobytes = kilobytes.with_context(|| format!("no {field}"))?;
-        Ok(kilobytes.trim().parse::<u64>()? * 1024)
+    fn memory(&self) -> anyhow::Result<ProcessMemory> {
+        let pid = self.pid();
+        ProcessMemory::of(pid.with_context(|| format!("{} is not running", self.name))?)
     }
 
     /// Kills the processes for DNS and for published ports.

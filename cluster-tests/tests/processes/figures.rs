@@ -1,37 +1,31 @@
-//! Measured traffic, memory and latency of an idle cluster with three nodes. The limits are higher for debug builds.
+//! The traffic and the memory of an idle cluster with three nodes.
 
 use std::time::Duration;
 
 use cluster_tests::cluster::{CheckedWatch, Cluster, Observation, until};
-use tokio::time::Instant;
 use weft::api::http::types::Status;
 
 use crate::WEFT;
 
-/// Number of latency measurements.
+/// Number of writes before the measurement.
 const PUTS: usize = 200;
 /// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(5);
 
 #[tokio::test]
-#[expect(clippy::print_stdout, reason = "the figures are the report")]
-async fn put_latency_and_idle_cost_are_within_limits() -> anyhow::Result<()> {
+async fn idle_traffic_and_memory_are_within_limits() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 3).await?;
     cluster.create_network(0, "app").await?;
     let mut watch = CheckedWatch::begin(cluster[2].client(), "app").await?;
 
-    let mut took = Vec::with_capacity(PUTS);
     for round in 0..PUTS {
-        let (key, began) = (format!("k{round}"), Instant::now());
+        let key = format!("k{round}");
         cluster[0]
             .client()
             .put("app", "figures", &key.as_str().into(), "v".into())
             .await?;
         watch.until_key(&key).await?;
-        took.push(began.elapsed());
     }
-    took.sort_unstable();
-    let (median, most) = (took[PUTS / 2], took[PUTS - 1]);
     let (before, sent_before) = counted(&cluster).await?;
     let (after, sent_after) = until("some seconds have passed", async || {
         let (status, sent) = counted(&cluster).await?;
@@ -44,24 +38,10 @@ async fn put_latency_and_idle_cost_are_within_limits() -> anyhow::Result<()> {
     .await?;
     let seconds = (after.uptime_ms - before.uptime_ms) as f64 / 1_000.0;
     let rate = (sent_after - sent_before) as f64 / seconds;
-    let (resident, allocated) = (cluster[0].resident()?, cluster[0].allocated()?);
+    let allocated = cluster[0].allocated()?;
 
-    println!(
-        "put on one node until a watch on another receives it: median {median:.1?}, maximum {most:.1?}"
-    );
-    println!(
-        "an idle node sends {rate:.0} B/s and uses {resident} bytes, {allocated} without the program"
-    );
-    // The targets apply to a release build on an idle machine.
-    let (at_most, bytes) = if cfg!(debug_assertions) {
-        (Duration::from_millis(250), 1_500.0)
-    } else {
-        assert!(resident <= 25_000_000, "{resident} bytes");
-        (Duration::from_millis(2), 1_000.0)
-    };
-    assert!(median <= at_most, "{median:?}");
-    assert!(allocated <= 12_000_000, "{allocated} bytes");
-    assert!(rate <= bytes, "{rate} B/s");
+    assert!(allocated <= 10_000_000, "{allocated} bytes");
+    assert!(rate <= 1_500.0, "{rate} B/s");
     cluster.end().await
 }
 

@@ -1,9 +1,7 @@
 //! Memory use of the daemon and its DNS process with many endpoints.
 
-use std::fs;
-
 use anyhow::Context;
-use cluster_tests::cluster::{EngineHost, Observation, until};
+use cluster_tests::cluster::{EngineHost, Observation, ProcessMemory, until};
 
 use crate::{
     plugin_client::PluginClient,
@@ -44,29 +42,33 @@ pub(crate) async fn measure(
         asked.create_and_join().await?;
         brought.push(asked);
     }
-    report.add(Line {
-        what: format!("daemon and DNS process with {endpoints} endpoints, resident"),
-        unit: "MB",
-        weft: megabytes(host.weft_pids()?)?,
-        swarm: None,
-        beside: None,
-        goal: Goal::at_most(Statistic::Every, MEMORY_MAX),
-    });
+    let pids = host.weft_pids()?.into_iter();
+    let processes = pids.map(ProcessMemory::of).collect::<Result<Vec<_>, _>>()?;
+    let allocated: u64 = processes.iter().map(|memory| memory.allocated).sum();
+    // The processes share the pages of the program, so these count once.
+    let mapped = processes
+        .iter()
+        .map(|memory| memory.resident - memory.allocated);
+    let resident = allocated + mapped.max().context("Weft does not run")?;
+    for (kind, bytes, goal) in [
+        ("allocated", allocated, None),
+        (
+            "with the program",
+            resident,
+            Goal::at_most(Statistic::Every, MEMORY_MAX),
+        ),
+    ] {
+        report.add(Line {
+            what: format!("daemon and DNS process with {endpoints} endpoints, {kind}"),
+            unit: "MB",
+            weft: Distribution::single(bytes as f64 / 1e6),
+            swarm: None,
+            beside: None,
+            goal,
+        });
+    }
     for mut asked in brought {
         asked.leave_and_delete().await?;
     }
     Ok(())
-}
-
-/// Returns the resident memory of processes of one program. The pages of the program count only for the first.
-fn megabytes(pids: Vec<u32>) -> anyhow::Result<Option<Distribution>> {
-    let mut kibibytes = 0.0;
-    for (at, pid) in pids.into_iter().enumerate() {
-        let field = if at == 0 { "VmRSS:" } else { "RssAnon:" };
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix(field));
-        let number = line.and_then(|line| line.split_whitespace().next());
-        kibibytes += number.context(field)?.parse::<f64>()?;
-    }
-    Ok(Distribution::single(kibibytes * 1_024.0 / 1e6))
 }
