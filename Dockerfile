@@ -27,9 +27,10 @@ CMD ["up"]
 FROM rust:1.95 AS build
 WORKDIR /src
 COPY . .
-# With an explicit target, the flag does not apply to procedural macros, which cannot be static.
+# With an explicit target, the flags do not apply to procedural macros, which cannot be static. .cargo/config.toml explains them.
 RUN target="$(rustc -vV | sed -n 's/^host: //p')" \
-    && RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --package weft --target "$target" \
+    && RUSTFLAGS='-C target-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"' \
+        cargo build --release --locked --package weft --target "$target" \
     && cp "target/$target/release/weft" /weft
 
 FROM scratch
