@@ -52,8 +52,8 @@ use self::{
     output::Output,
 };
 
-/// Maximum number of threads for blocking operations; further operations wait. The data file has one writer at a time and each
-/// thread has its own heap, so a low limit saves memory. Above one, reads need not wait for all writes while the disk is slow.
+/// Maximum number of threads for blocking operations; further operations wait. The data file has one writer at a time, so a low
+/// limit only saves memory. Above one, reads need not wait for all writes while the disk is slow.
 const BLOCKING_MAX: usize = 16;
 
 /// Parses the arguments, runs the command, and returns the exit code.
@@ -82,6 +82,10 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     }
     if std::env::args_os().skip(1).eq([local::watchdog::ARGUMENT]) {
         return local::watchdog::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    // Other commands may have this word as a value. They only start a little later.
+    if std::env::args_os().any(|argument| argument == "up") {
+        up::reexec::use_one_heap();
     }
     let args = match args::usage::parse() {
         Ok(args) => args,

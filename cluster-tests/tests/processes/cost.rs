@@ -35,6 +35,24 @@ async fn before_release_system_calls_are_the_same_with_ten_thousand_endpoints() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn threads_of_the_daemon_share_one_heap() -> anyhow::Result<()> {
+    /// glibc reserves this many bytes for each further heap, at a multiple of that size.
+    const ARENA: u64 = 64 << 20;
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let pid = cluster[0].pid().context("the daemon has ended")?;
+    let read = |file| std::fs::read_to_string(format!("/proc/{pid}/{file}"));
+
+    for mapping in read("maps")?.lines().filter(|it| it.contains(" ---p ")) {
+        let mut words = mapping.split(['-', ' ']);
+        let mut next = || u64::from_str_radix(words.next().unwrap_or_default(), 16);
+        let (start, end) = (next()?, next()?);
+        assert!(end % ARENA != 0 || end - start < ARENA / 2, "{mapping}");
+    }
+    assert!(read("comm")?.starts_with("weft"), "the name was lost");
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn empty_networks_cost_at_most_two_signature_checks_for_each_node() -> anyhow::Result<()> {
     const NODES: usize = 5;
     const NETWORKS: usize = 8;

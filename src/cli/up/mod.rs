@@ -6,9 +6,10 @@ mod leave;
 mod log;
 mod log_writer;
 mod notify;
+pub(super) mod reexec;
 mod watchdog;
 
-use std::{os::unix::process::CommandExt, process::Command, time::Duration};
+use std::time::Duration;
 
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -127,7 +128,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
         notify.status("restarting; the log has the reason");
         daemon.stop(ended).await?;
         drop(log);
-        return Err(reexec());
+        return Err(anyhow::anyhow!("cannot restart the daemon: {}", reexec::reexec()).into());
     }
     notify.stopping();
     daemon.stop(ended?).await?;
@@ -150,17 +151,6 @@ fn print_up(output: Output, up: &StartedNode<'_>) {
         // Standard output may be a file on a full disk.
         tracing::warn!(%error, "the node is up, but standard output cannot be written");
     }
-}
-
-/// Replaces this process by a new one with the same arguments and process id. Returns only if that fails.
-fn reexec() -> CliError {
-    let mut arguments = std::env::args_os();
-    let mut program = Command::new("/proc/self/exe");
-    if let Some(name) = arguments.next() {
-        program.arg0(name);
-    }
-    let error = program.args(arguments).exec();
-    anyhow::anyhow!("cannot restart the daemon: {error}").into()
 }
 
 /// Keeps the daemon running when its terminal closes, or when a program requests a reload.
