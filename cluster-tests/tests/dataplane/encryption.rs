@@ -1,11 +1,15 @@
 //! Encrypted networks with WireGuard in userspace. `cluster-tests/wireguard/kernel` tests the kernel's implementation.
 
-use std::{fs::File, net::SocketAddr, time::Duration};
+use std::{
+    fs::File,
+    net::SocketAddr,
+    time::{Duration, SystemTime},
+};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Capture, Cluster, DEADLINE, Namespace, Observation, Underlay, inside, run, udp_in, until,
-    until_within,
+    Capture, Cluster, DEADLINE, FakeClock, Namespace, Observation, Underlay, inside, run, udp_in,
+    until, until_within,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -18,7 +22,7 @@ use tokio::{
 };
 use weft::{
     api::http::encryption::EncryptionStatus,
-    core::overlay::{WIREGUARD_PREFIX, wireguard_address},
+    core::overlay::{WIREGUARD_PREFIX, WireguardKeys, wireguard_address},
     dataplane::run_in_namespace,
 };
 
@@ -87,6 +91,50 @@ async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow:
     leave_all(&cluster).await?;
     let routes = cluster.underlay()?.host(0).ip(&["-6", "route"])?;
     ensure!(!routes.contains("unreachable"), "{routes}");
+    cluster.end().await
+}
+
+/// With the former key, peers would ignore the kernel's handshakes until the clock has caught up.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and faketime"]
+async fn node_gets_a_new_key_after_its_clock_was_set_back() -> anyhow::Result<()> {
+    let mut cluster = start(Underlay::create(2)?, 2).await?;
+    let (here, there) = connect(&cluster, &["--encrypted"]).await?;
+    let file = cluster[1].namespaces().with_file_name("wireguard.keys");
+    let key = || {
+        let keys: WireguardKeys = serde_json::from_slice(&std::fs::read(&file)?)?;
+        anyhow::Ok(keys.interface)
+    };
+    let until_replaced = async |before| {
+        until("the key is replaced", async || {
+            Ok(Observation::when(key()? != before, String::new))
+        })
+        .await?;
+        until_connected(&here, &there).await
+    };
+
+    let first = key()?;
+    cluster[1].stop().await?;
+    let clock = FakeClock::install(&mut cluster[1])?;
+    clock.set(7_200)?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    until_synced(&cluster, 1).await?;
+    ensure!(key()? == first, "a step forward has replaced the key");
+
+    clock.set(0)?;
+    // Starts the reconciliation, which is otherwise due within a minute.
+    let host = cluster.underlay()?.host(1);
+    host.ip(&["-6", "route", "flush", "dev", "weft-wg"])?;
+    until_replaced(first).await?;
+
+    // The step happens while the daemon is away.
+    let second = key()?;
+    cluster[1].stop().await?;
+    File::open(&file)?.set_modified(SystemTime::now() + Duration::from_hours(2))?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    until_replaced(second).await?;
     cluster.end().await
 }
 

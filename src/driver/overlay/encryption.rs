@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use rand::{rand_core::UnwrapErr, rngs::SysRng};
 use tokio::{
     sync::{Mutex, Notify, watch},
     time::{Instant, sleep, timeout},
@@ -221,6 +222,12 @@ impl Encryption {
 
     async fn reconcile(&self, state: &mut EncryptionState) {
         state.rotations.expire(Instant::now());
+        if state.interface.was_clock_set_back() {
+            tracing::info!("the clock was set back, so WireGuard gets a new key");
+            state.keys.interface = WireguardSecret::random(&mut UnwrapErr(SysRng));
+            self.record
+                .send_modify(|record| record.interface = state.keys.interface.public());
+        }
         let outcome = if !state.needs_interface() {
             state.interface.remove_if_unused().await
         } else {

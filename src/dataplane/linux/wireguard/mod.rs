@@ -16,6 +16,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, SystemTime},
 };
 
 use rtnetlink::{LinkUnspec, LinkWireguard, MulticastGroup};
@@ -43,6 +44,9 @@ pub const WIREGUARD_INTERFACE: &str = "weft-wg";
 const KEYS_FILE: &str = "wireguard.keys";
 const SOCKET_FILE: &str = "wireguard.sock";
 
+/// A clock that goes back by less passes the time of the last handshake before the next one, which is due after two minutes.
+const HARMLESS_STEP: Duration = Duration::from_secs(60);
+
 /// An implementation of WireGuard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WireguardKind {
@@ -62,6 +66,8 @@ pub struct WireguardInterface {
     allowlists: Arc<VtepAllowlists>,
     /// Receives the notifications about routes while the interface is in use.
     listener: Option<JoinSet<()>>,
+    /// The last reading of the wall clock. The first one is the time at which an earlier run has stored its keys.
+    clock: Option<SystemTime>,
 }
 
 impl WireguardInterface {
@@ -82,7 +88,9 @@ impl WireguardInterface {
                 "the kernel lacks IPv6, which is used inside the tunnels: boot without ipv6.disable=1",
             ));
         }
+        let keys = fs::metadata(namespaces.with_file_name(KEYS_FILE));
         Ok(Self {
+            clock: keys.and_then(|keys| keys.modified()).ok(),
             kind: select(requested).await?,
             port,
             advertised: None,
@@ -116,6 +124,15 @@ impl WireguardInterface {
         let stored = fs::read(self.namespaces.with_file_name(KEYS_FILE)).ok()?;
         link::find(&self.host, WIREGUARD_INTERFACE).await.ok()??;
         serde_json::from_slice(&stored).ok()
+    }
+
+    /// Returns whether the wall clock was set back since the last call, so that the interface needs a new key. A handshake has a
+    /// timestamp, and peers ignore it as a replay unless it is later than all others of the same key.
+    #[doc(hidden)]
+    pub fn was_clock_set_back(&mut self) -> bool {
+        let now = SystemTime::now();
+        let before = self.clock.replace(now);
+        before.is_some_and(|before| before > now + HARMLESS_STEP)
     }
 
     /// Creates or corrects the interface, its peers and its routes. `damaged` is notified when this must be repeated.
