@@ -142,6 +142,8 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
         let by = transition.by_name.as_ref().map(|name| name.as_str());
         assert!(matches!(by, Some("n1" | "n2")), "{transition:?}");
     }
+    // A node that has not heard from the other one takes its verdict back while that one only suspects the member.
+    cluster.until_members(2).await?;
     let listed = cluster[0].run(&["members"]).await?;
     let listed = listed.done()?;
     let line = listed.lines().find(|line| line.starts_with("n3 "));
