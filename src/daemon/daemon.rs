@@ -429,7 +429,8 @@ impl Daemon {
                 // The version of the engine is not known yet.
                 controller.engine.set_state(Default::default());
             }
-            let followed = engine::run(engine, controller, changes, dns, stop);
+            // Boxed: an unoptimised build would copy this large future several times on the stack.
+            let followed = Box::pin(engine::run(engine, controller, changes, dns, stop));
             self.serve("the Docker integration", followed);
         }
         let server = listeners.dns.map(|sockets| dns::HostServer {
