@@ -129,6 +129,7 @@ impl WireguardInterface {
     /// Returns whether the wall clock was set back since the last call, so that the interface needs a new key. A handshake has a
     /// timestamp, and peers ignore it as a replay unless it is later than all others of the same key.
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "WireGuard reads this clock")]
     pub fn was_clock_set_back(&mut self) -> bool {
         let now = SystemTime::now();
         let before = self.clock.replace(now);
