@@ -1,10 +1,6 @@
 //! Encrypted networks with WireGuard in userspace. `cluster-tests/wireguard/kernel` tests the kernel's implementation.
 
-use std::{
-    fs::File,
-    net::SocketAddr,
-    time::{Duration, SystemTime},
-};
+use std::{fs::File, net::SocketAddr, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
@@ -131,7 +127,8 @@ async fn node_gets_a_new_key_after_its_clock_was_set_back() -> anyhow::Result<()
     // The step happens while the daemon is away.
     let second = key()?;
     cluster[1].stop().await?;
-    File::open(&file)?.set_modified(SystemTime::now() + Duration::from_hours(2))?;
+    let ahead = file.metadata()?.modified()? + Duration::from_hours(2);
+    File::open(&file)?.set_modified(ahead)?;
     cluster[1].start()?;
     cluster[1].until_ready().await?;
     until_replaced(second).await?;
