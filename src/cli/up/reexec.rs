@@ -1,7 +1,7 @@
 //! Replaces the process of the daemon by a new one: to restart it, and to give it one heap.
 //!
 //! glibc gives threads their own heaps (arenas), up to eight for each core. Blocking operations move between threads, so each heap
-//! grows to its own peak, and the memory of a busy daemon rises for hours. Without `unsafe`, only a variable can limit their number.
+//! grows to its own peak, and the memory of a busy daemon keeps rising. Without `unsafe`, only a variable can limit their number.
 
 use std::{env, fs, io, os::unix::process::CommandExt, process::Command};
 
