@@ -52,6 +52,16 @@ async fn threads_of_the_daemon_share_one_heap() -> anyhow::Result<()> {
     cluster.end().await
 }
 
+#[test]
+#[cfg(all(target_arch = "x86_64", not(target_feature = "crt-static")))]
+fn limit_of_the_heaps_does_not_prevent_a_start_through_the_loader() -> anyhow::Result<()> {
+    let mut loader = std::process::Command::new("/lib64/ld-linux-x86-64.so.2");
+    let output = loader.args([WEFT, "up", "--help"]).output()?;
+
+    assert!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_networks_cost_at_most_two_signature_checks_for_each_node() -> anyhow::Result<()> {
     const NODES: usize = 5;

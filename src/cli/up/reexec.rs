@@ -15,9 +15,15 @@ pub(crate) fn use_one_heap() {
     // The daemon also works if these steps fail.
     if let Some(name) = env::var_os(NAME) {
         let _ = fs::write(NAME_FILE, name.as_encoded_bytes());
-    } else if env::var_os(ARENAS).is_none() {
+    } else if env::var_os(ARENAS).is_none() && is_started_directly() {
         let _ = reexec();
     }
+}
+
+/// Returns `false` after `ld.so weft up`. The loader removes its own arguments, and `/proc/self/exe` is the loader.
+fn is_started_directly() -> bool {
+    let count = |line: Vec<u8>| line.iter().filter(|byte| **byte == 0).count();
+    fs::read("/proc/self/cmdline").is_ok_and(|line| count(line) == env::args_os().len())
 }
 
 /// Replaces this process by a new one with the same arguments, name and process id. Returns only if that fails.
