@@ -287,7 +287,14 @@ impl TableUsage {
             }
         };
         let text = format!("the {name} is full, with {used} of {limit} entries: {effect}");
-        Some(Check::Limits.problem(text).fixed_by(command))
+        let finding = Check::Limits.problem(text).fixed_by(command);
+        Some(match table {
+            // A probe cannot observe these drops, so it would suggest another cause.
+            LimitedTable::Neighbours(_) | LimitedTable::Connections => {
+                finding.explaining(&[Check::Dataplane, Check::Names, Check::Routes])
+            }
+            LimitedTable::Files { .. } => finding,
+        })
     }
 }
 
@@ -326,6 +333,19 @@ mod tests {
             usage(1_024).finding().unwrap().command.unwrap(),
             "sysctl -w net.ipv6.neigh.default.gc_thresh3=65536"
         );
+    }
+
+    #[test]
+    fn table_that_drops_packets_explains_failed_probes() {
+        let explains = |table| {
+            let (used, limit) = (1_024, 1_024);
+            let finding = TableUsage { table, used, limit }.finding().unwrap();
+            finding.explains.contains(&Check::Dataplane)
+        };
+
+        assert!(explains(LimitedTable::Neighbours(Family::V4)));
+        assert!(explains(LimitedTable::Connections));
+        assert!(!explains(LimitedTable::Files { process: 1 }));
     }
 
     #[test]

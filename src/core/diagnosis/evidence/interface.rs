@@ -154,8 +154,9 @@ impl PlaceFacts {
             PlaceKind::Container(..) | PlaceKind::Host(_) | PlaceKind::Network => None,
         };
         let Some(right) = right else {
-            // The entry may be correct.
-            return Some(self.cause(CauseKind::Neighbour, Check::Routes, text));
+            // The entry may be correct, and it cannot affect packets that do not arrive here.
+            let is_reached = self.passages.is_err() || self.own_passages().next().is_some();
+            return is_reached.then(|| self.cause(CauseKind::Neighbour, Check::Routes, text));
         };
         let removal = format!("ip neighbour del {next_hop} dev {}", quote(&interface.name));
         let cause = self.cause(

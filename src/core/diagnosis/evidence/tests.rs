@@ -131,6 +131,31 @@ fn route_through_lo_is_a_cause_unless_the_address_is_a_loopback_address() {
 }
 
 #[test]
+fn permanent_neighbour_is_suspected_only_where_packets_arrive() {
+    let mut facts = sender(PassageEnd::Passed);
+    let peer = [192, 0, 2, 2].into();
+    facts.route = Some(RouteFacts {
+        destination: peer,
+        interface: Some(ContainerInterface {
+            name: "eth0".to_owned(),
+            is_up: true,
+            has_carrier: true,
+            uses_arp: true,
+            mac: Some(Mac([2, 0, 0, 0, 0, 1])),
+            addresses: Vec::new(),
+        }),
+        is_rejected: false,
+        next_hop: peer,
+        neighbour: NextHop::Permanent(Mac([2, 0, 0, 0, 0, 2])),
+    });
+    assert_eq!(facts.report().cause.unwrap().kind, CauseKind::Neighbour);
+
+    facts.passages = Ok(BTreeMap::new());
+
+    assert_eq!(facts.report().cause, None);
+}
+
+#[test]
 fn only_a_container_gets_the_hint_that_weft_has_set_arp_ignore() {
     let has_hint = |kind| {
         let mut facts = sender(PassageEnd::Passed);
