@@ -1,12 +1,12 @@
 //! Two single nodes with a small and a large table take turns.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use anyhow::ensure;
-use tokio::time::sleep;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 use weft_api::{
     client::Client,
     http::types::{Blob, PutEntries},
@@ -78,7 +78,8 @@ pub(crate) async fn measure(program: &Path) -> anyhow::Result<()> {
 /// A get passes through the event loop, so its delay is an upper bound for that of the failure detector.
 async fn slowest_get_during_list(client: &Client) -> anyhow::Result<Duration> {
     let other = client.clone();
-    let list = tokio::spawn(async move {
+    let mut tasks = JoinSet::new();
+    let list = tasks.spawn(async move {
         other
             .get_stream(&format!("/v1/networks/{NETWORK}/tables/{TABLE}"))
             .await
@@ -92,6 +93,8 @@ async fn slowest_get_during_list(client: &Client) -> anyhow::Result<Duration> {
         slowest = slowest.max(start.elapsed());
         sleep(Duration::from_millis(1)).await;
     }
-    ensure!(list.await??.status().is_success(), "the list has failed");
+    for response in tasks.join_all().await {
+        ensure!(response?.status().is_success(), "the list has failed");
+    }
     Ok(slowest)
 }

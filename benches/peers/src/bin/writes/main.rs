@@ -5,15 +5,12 @@ mod etcd;
 mod large_table;
 mod weft;
 
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
 use futures_util::{Stream, StreamExt, future::try_join_all};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::{etcd::EtcdCluster, weft::WeftCluster};
 

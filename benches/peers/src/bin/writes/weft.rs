@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use tokio::{
     net::UnixStream,
     process::{Child, Command},
+    task::JoinSet,
 };
 use weft_api::{
     client::Client,
@@ -100,7 +101,8 @@ impl Store for WeftCluster {
     async fn write(&self, keys: impl Iterator<Item = String>) -> anyhow::Result<()> {
         let stream = UnixStream::connect(self.clients[0].socket()).await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(connection);
         let body = serde_json::json!({ "value": value() }).to_string();
         for key in keys {
             let request = Request::put(format!(
