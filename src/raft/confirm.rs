@@ -8,6 +8,8 @@ use crate::core::model::NodeId;
 
 /// Timeout of the request to the leader.
 const LEADER_DEADLINE: Duration = Duration::from_secs(2);
+/// Pause before the leader asks the voters again.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The leader's answer after a majority has confirmed its leadership. The leader has applied everything up to `last_entry_seq`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,8 +43,15 @@ impl RaftContext {
 
     /// Returns the end of the cluster log, if this node is the leader and a majority confirms it.
     pub(super) async fn confirm(&self) -> Option<u64> {
-        let confirmed = tokio::time::timeout(LEADER_DEADLINE, self.raft.ensure_linearizable());
-        confirmed.await.ok()?.ok()?;
+        let confirmed = tokio::time::timeout(LEADER_DEADLINE, async {
+            // openraft waits only half a lease for the voters, which is too short if they are busy.
+            while self.raft.ensure_linearizable().await.is_err() {
+                self.leader().filter(|leader| *leader == self.node)?;
+                tokio::time::sleep(RETRY_AFTER).await;
+            }
+            Some(())
+        });
+        confirmed.await.ok()??;
         Some(self.shared.lock().allocator.last_entry_seq())
     }
 }

@@ -52,3 +52,20 @@ async fn every_node_gets_the_confirmed_log_end_but_not_from_a_partitioned_leader
         "{new:?}"
     );
 }
+
+#[tokio::test]
+async fn leader_asks_again_if_the_voters_have_not_answered() {
+    let mut cluster = RaftRig::new(3, Duration::from_secs(2));
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
+    let raft = cluster.raft(leader);
+    cluster.isolate(leader, true);
+
+    let (confirmed, ()) = tokio::join!(raft.confirmed(), async {
+        // If the first attempt is later than this, the test only proves less.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        cluster.isolate(leader, false);
+    });
+
+    assert_eq!(confirmed.map(|it| it.leader), Some(NodeId(leader)));
+}
