@@ -86,6 +86,11 @@ impl PathCandidate {
         self.answered_at.is_some() && self.probes.count() == 0
     }
 
+    /// Returns whether a probe was repeated, and there is still no answer.
+    fn is_silent(&self) -> bool {
+        self.probes.count() > 1
+    }
+
     /// Returns whether its relay has answered, but the member never has.
     fn is_bound_in_vain(&self) -> bool {
         self.observed.is_some()
@@ -310,19 +315,25 @@ impl PathSelector {
             return false;
         };
         let was_working = path.is_working();
+        let was_silent = path.is_silent();
         if path.probes.count() > 0 {
             let waited = path.probes.waited(now);
             path.repeat_after = (waited + waited / 2).clamp(TIMEOUT_MIN, REPEAT_MAX);
         }
         path.answered_at = Some(now);
         // After a failure, the time until the answer is no round-trip time. Another probe measures it.
-        let is_measured = path.probes.count() <= 1 || path.repeat_after == TIMEOUT_MIN;
+        let is_measured = !was_silent || path.repeat_after == TIMEOUT_MIN;
         let delay = if is_measured {
             PROBE_EVERY
         } else {
             SAME_PUNCH_WITHIN
         };
         path.probes = RetryTimer::new(now + delay);
+        // If the selected path was silent too, the member may have been away, and still use it.
+        let selected = self.selected.and_then(|address| self.find(address));
+        if let Some(selected) = selected.filter(|selected| was_silent && selected.is_silent()) {
+            selected.probes = RetryTimer::new(now);
+        }
         !was_working
     }
 
@@ -382,7 +393,7 @@ impl PathSelector {
             let is_due = path
                 .probes
                 .poll(now, path.repeat_after.max(timeout), PROBE_EVERY);
-            let needs_bind = is_due && (path.probes.count() > 1 || path.observed.is_none());
+            let needs_bind = is_due && (path.is_silent() || path.observed.is_none());
             if let Some(relay) = path.relay.filter(|_| needs_bind || path.next_bind <= now) {
                 path.next_bind = now + BIND_EVERY;
                 let bind = PathMessage::Bind(self.peer);

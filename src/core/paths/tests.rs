@@ -118,6 +118,34 @@ fn relayed_pair_keeps_its_family_while_the_tunnel_works() {
 }
 
 #[test]
+fn pause_of_the_member_keeps_the_selected_path() {
+    let mut selector = with_both_families([RELAY_V6, address(OTHER)]);
+    selector.probe(at(1));
+    (1..5).for_each(|second| drop(selector.update(at(second), TIMEOUT_MIN)));
+
+    for source in [address(OTHER), RELAY_V6] {
+        selector.handle_answer(at(5), source);
+        selector.update(at(5), TIMEOUT_MIN);
+
+        assert_eq!(selector.redirect().unwrap().path, RELAY_V6);
+    }
+}
+
+#[test]
+fn path_that_stays_silent_after_a_pause_is_replaced() {
+    let mut selector = with_both_families([RELAY_V6, address(OTHER)]);
+    selector.probe(at(1));
+    (1..5).for_each(|second| drop(selector.update(at(second), TIMEOUT_MIN)));
+
+    for second in 5..9 {
+        selector.handle_answer(at(second), address(OTHER));
+        selector.update(at(second), TIMEOUT_MIN);
+    }
+
+    assert_eq!(selector.redirect().unwrap().path, address(OTHER));
+}
+
+#[test]
 fn nodes_in_different_families_meet_in_one() {
     let mut nodes =
         [[RELAY_V6, address(OTHER)], [address(OTHER), RELAY_V6]].map(with_both_families);

@@ -54,10 +54,15 @@ async fn mixed_pair_keeps_one_family_with_a_relay_in_each() -> anyhow::Result<()
     let traffic = Traffic::start(&home, &office)?;
     until_all_answer(&cluster, HOME).await?;
     let probes = format!("ip saddr {second} udp dport 61000-65535");
-    let from_second = PacketRule::counting(cluster.host(HOME)?, &probes)?;
+    // After the restart, an office of 0.4.0 would itself change to the first path that answers.
+    let delayed = PacketRule::dropping(cluster.host(HOME)?, &probes)?;
 
     cluster[HOME].restart_with(Path::new(WEFT)).await?;
+    until_all_answer(&cluster, HOME).await?;
+    cluster.until_path(OFFICE, HOME, "relayed by n1").await?;
+    delayed.remove()?;
 
+    let from_second = PacketRule::counting(cluster.host(HOME)?, &probes)?;
     from_second.until_packets(3).await?;
     until_all_answer(&cluster, HOME).await?;
     traffic.end().await?;
