@@ -31,6 +31,8 @@ use crate::{
 
 /// Time limit for an answer, which may need a measurement and an observation. Overload extends it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Limit of that extension. A command waits 90 s for the whole result.
+const ANSWER_WITHIN_MAX: Duration = Duration::from_secs(70);
 /// Time limit for the questions of a node that probes.
 pub(super) const BRIEF_ANSWER_WITHIN: Duration = Duration::from_millis(2_500);
 
@@ -206,7 +208,8 @@ impl DiagnosisClient {
         let query = query.clone();
         Box::pin(async move {
             let limit = ANSWER_WITHIN * self.handle.slowdown().await.unwrap_or(1);
-            self.ask_within(member, &query, limit).await
+            self.ask_within(member, &query, limit.min(ANSWER_WITHIN_MAX))
+                .await
         })
     }
 
