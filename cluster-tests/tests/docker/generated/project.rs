@@ -128,6 +128,12 @@ impl Project {
         }
         for name in SERVICES.into_iter().take(random.random_range(3..=6)) {
             let service = project.generate_service(name, random);
+            // Compose would give a sidecar the namespace of any replica.
+            let main = (project.services.iter())
+                .position(|main| service.sidecar_of == Some(project.container(main, 1)));
+            if let Some(main) = main {
+                project.services[main].replicas = 1;
+            }
             project.services.push(service);
         }
         project
