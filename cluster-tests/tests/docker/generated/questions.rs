@@ -307,7 +307,10 @@ impl Questioner<'_> {
         let describe = |record: &Record| match record.data.ip_addr() {
             _ if *question == Question::TimeToLive => record.ttl.to_string(),
             Some(address) => self.describe(address),
-            None => record.data.to_string().chars().take(40).collect(),
+            None if record.record_type() == RecordType::TXT => {
+                record.data.to_string().chars().take(40).collect()
+            }
+            None => record.data.to_string(),
         };
         let mut records: BTreeSet<String> = response.answers.iter().map(describe).collect();
         // Podman has the beginning of the id among the reverse names.
