@@ -23,6 +23,9 @@ const HEALTHY_FOR: Duration = Duration::from_secs(2);
 /// Duration of a repair round: two consecutive acks with a member list different from ours, then the members of the
 /// sender of the second.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(2);
+/// With more machines, gossip can miss a node that reaches only some members. Its probes of the others bring no acks, so the round
+/// begins when it reaches all again.
+const GOSSIP_REACHES: usize = 32;
 /// Up to this delay, probes do not time out.
 const DELAY_MAX: Duration = Duration::from_millis(20);
 
@@ -33,6 +36,10 @@ pub struct Connections {
     apart: BTreeSet<(usize, usize)>,
     /// End of the last fault between the other pairs.
     faulted: BTreeMap<(usize, usize), Instant>,
+    /// Machines that did not reach all running nodes at the last call of `note`.
+    cut: BTreeSet<usize>,
+    /// When each machine was last among them.
+    last_cut: BTreeMap<usize, Instant>,
     /// The additional time for which a pair must have been connected.
     allowance: Duration,
     /// Running nodes.
@@ -56,12 +63,16 @@ impl Connections {
         let well: Vec<Option<NodeId>> = (0..world.machines.len())
             .map(|at| active_node(world, at))
             .collect();
-        let mut apart = BTreeSet::new();
+        let (mut apart, mut cut) = (BTreeSet::new(), BTreeSet::new());
         for one in 0..well.len() {
             for other in one + 1..well.len() {
                 let is_open = nat::has_known_path(world, one, other);
-                if is_slow || !is_open || well[one].is_none() || well[other].is_none() {
+                let both_run = well[one].is_some() && well[other].is_some();
+                if is_slow || !is_open || !both_run {
                     apart.insert((one, other));
+                }
+                if both_run && !is_open && well.len() > GOSSIP_REACHES {
+                    cut.extend([one, other]);
                 }
             }
         }
@@ -70,6 +81,9 @@ impl Connections {
         let before = std::mem::replace(&mut connections.apart, apart);
         for pair in before {
             connections.last_fault(pair, now);
+        }
+        for at in std::mem::replace(&mut connections.cut, cut) {
+            connections.last_cut.insert(at, now);
         }
         Self::note_missing(world, &well);
     }
@@ -81,7 +95,8 @@ impl Connections {
         let is_settled = |one: usize, other: usize| {
             let pair = (one.min(other), one.max(other));
             let faulted = connections.faulted.get(&pair).copied().unwrap_or_default();
-            let well_for = now.saturating_duration_since(faulted);
+            let cut = connections.last_cut.get(&one).copied().unwrap_or_default();
+            let well_for = now.saturating_duration_since(faulted.max(cut));
             // A new node cannot announce itself to one behind NAT.
             let is_direct = world.can_call(one, other) && world.can_call(other, one);
             one != other
