@@ -59,11 +59,13 @@ async fn leader_asks_again_if_the_voters_have_not_answered() {
     cluster.init_cluster(3).await;
     let leader = cluster.leader().unwrap();
     let raft = cluster.raft(leader);
+    let voter = leader % 3 + 1;
     cluster.isolate(leader, true);
+    let before = cluster.requests_to(voter);
 
     let (confirmed, ()) = tokio::join!(raft.confirmed(), async {
-        // If the first attempt is later than this, the test only proves less.
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        let is_asked = || cluster.requests_to(voter) > before;
+        cluster.until("the leader has asked", is_asked).await;
         cluster.isolate(leader, false);
     });
 
