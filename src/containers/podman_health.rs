@@ -86,7 +86,7 @@ impl FollowedContainer {
         // Without an answer, the container counts as healthy.
         let inspected = self.inspect().await;
         if self.is_of_cni {
-            let mut unsent = self.describe(&inspected, &ContainerLabels::new());
+            let mut unsent = self.describe(&inspected, &ContainerLabels::new()).await;
             self.report(&mut unsent, None).await;
             return Ok(());
         }
@@ -106,7 +106,7 @@ impl FollowedContainer {
         if Vec::deserialize(&inspected["Mounts"]).is_ok_and(|mounts| has_state(&mounts)) {
             mark_stateful(&mut labels);
         }
-        let mut unsent = self.describe(&inspected, &labels);
+        let mut unsent = self.describe(&inspected, &labels).await;
         let mut update = UpdateEndpoint {
             labels: Some(with_exposed_port(labels, exposed)),
             healthy: Some(is_ready(&inspected)),
@@ -161,8 +161,8 @@ impl FollowedContainer {
         }
     }
 
-    /// Returns what the daemon needs to follow renames; `None` if Podman does not show the storage.
-    fn describe(&self, inspected: &Value, labels: &ContainerLabels) -> Option<PodmanReport> {
+    /// Returns `None` if Podman does not show the storage.
+    async fn describe(&self, inspected: &Value, labels: &ContainerLabels) -> Option<PodmanReport> {
         // The paths begin with `DIRECTORY/ID/userdata`.
         let own = Path::new(&self.container).join("userdata");
         let directory = |field: &str| {
@@ -182,12 +182,13 @@ impl FollowedContainer {
             is_pod: inspected["IsInfra"].as_bool() == Some(true),
             is_of_compose: compose_service(labels).is_some(),
             has_unnamed_service: !has_label(SERVICE) && PROPERTIES.into_iter().any(has_label),
+            lacks_public_names: lacks_public_names(inspected).await,
         })
     }
 
     /// Returns null if Podman does not show the container.
     async fn inspect(&self) -> Value {
-        let all = inspect("container", &self.container)
+        let all = inspect("container", &[&self.container])
             .await
             .unwrap_or_default();
         all[0].clone()
@@ -256,7 +257,7 @@ async fn own_labels(container: &Value) -> OwnLabels {
         _ if all.is_empty() => return OwnLabels::default(),
         Some("") => Some(ContainerLabels::new()),
         Some(id) => {
-            let images = inspect("image", id).await.unwrap_or_default();
+            let images = inspect("image", &[id]).await.unwrap_or_default();
             images.get(0).and_then(|image| labels(&image["Labels"]))
         }
         None => None,
@@ -265,8 +266,25 @@ async fn own_labels(container: &Value) -> OwnLabels {
     OwnLabels::new(all, image, of_image.as_ref())
 }
 
-async fn inspect(kind: &str, id: &str) -> io::Result<Value> {
-    let output = podman(&[kind, "inspect", id]).output();
+/// Returns whether a container has a default route, but only internal networks with Podman's resolver.
+async fn lacks_public_names(container: &Value) -> bool {
+    let networks = container["NetworkSettings"]["Networks"].as_object();
+    let names = networks.into_iter().flat_map(|networks| networks.keys());
+    let names: Vec<&str> = names.map(String::as_str).collect();
+    // One of Weft, one with the resolver, and one with the route.
+    if names.len() < 3 {
+        return false;
+    }
+    let networks = inspect("network", &names).await.unwrap_or_default();
+    let networks = networks.as_array().into_iter().flatten();
+    let (resolving, others): (Vec<_>, Vec<_>) =
+        networks.partition(|network| network["dns_enabled"] == true);
+    let has_route = |network: &&Value| network["driver"] != "weft" && network["internal"] != true;
+    !resolving.is_empty() && !resolving.iter().any(has_route) && others.iter().any(has_route)
+}
+
+async fn inspect(kind: &str, ids: &[&str]) -> io::Result<Value> {
+    let output = podman(&[&[kind, "inspect"], ids].concat()).output();
     Ok(serde_json::from_slice(&output.await?.stdout)?)
 }
 

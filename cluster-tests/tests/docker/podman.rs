@@ -47,6 +47,7 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
     only_labels_of_the_user_count(podman).await?;
     option_that_restricts_is_refused(podman).await?;
     keys_without_an_effect_are_reported(podman).await?;
+    internal_resolver_is_reported(podman).await?;
     podman_labels_are_permissions(docker, podman).await?;
     containers_start_after_a_power_failure_before_the_daemon(&mut engines).await?;
     endpoint_is_removed_after_a_missed_teardown(&mut engines).await?;
@@ -131,6 +132,20 @@ async fn keys_without_an_effect_are_reported(host: &EngineHost) -> anyhow::Resul
     )
     .await
     .map(drop)
+}
+
+async fn internal_resolver_is_reported(host: &EngineHost) -> anyhow::Result<()> {
+    let run = "podman network create --internal closed; podman network create routed
+        podman run --detach --network routed --network closed --network app --name advised box sleep 900
+        podman run --detach --network podman --network closed --network app --name refused box sleep 900";
+
+    host.podman(run, "").await?;
+
+    until_status(host, "container refused resolves no public names").await?;
+    let status = host.weft(&["status"]).await?.stdout;
+    ensure!(!status.contains("container advised resolves"), "{status}");
+    let remove = "podman rm --force --time 0 advised refused; podman network rm closed routed";
+    host.podman(remove, "").await.map(drop)
 }
 
 async fn only_labels_of_the_user_count(host: &EngineHost) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 //!
 //! The plugin reports once where Podman stores a container. One task compares the endpoints with that [storage] when it changes.
 
+mod resolver;
 mod storage;
 
 use std::{
@@ -61,9 +62,12 @@ pub struct PodmanReport {
     pub is_of_compose: bool,
     /// Whether its labels define a service without naming it.
     pub has_unnamed_service: bool,
+    /// Whether it has a default route, but Podman's resolver passes none of its queries on.
+    #[serde(default)]
+    pub lacks_public_names: bool,
 }
 
-/// Warns of the containers whose permissions would not follow a rename.
+/// Warns of the containers whose permissions would not follow a rename, or that resolve no public names.
 pub(super) struct PodmanNames {
     store: LocalStore,
     reported: Notify,
@@ -283,7 +287,7 @@ impl PodmanNames {
 impl FaultSource for PodmanNames {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let found = async move {
-            let mut faults = Vec::new();
+            let mut faults = self.store.access(resolver::warnings).await?;
             for network in inputs.networks {
                 if NetworkPolicy::of(network).is_active() {
                     faults.extend(self.warnings(network).await?);
