@@ -275,7 +275,8 @@ async fn uplink_serves_the_own_addresses_and_has_the_mtu() -> anyhow::Result<()>
 
     let version = docker(host, "version --format {{.Server.Version}}").await?;
     let (major, _) = version.split_once('.').context("no version")?;
-    if major.parse::<u32>()? >= 28 {
+    let major: u32 = major.parse()?;
+    if major >= 28 {
         let first_packet = format!(
             "run --rm --network app --ip 10.9.0.201 {IMAGE} ping -c 1 -W 5 -I 10.9.0.201 {}",
             PublicDns::SERVER
@@ -319,6 +320,8 @@ async fn uplink_serves_the_own_addresses_and_has_the_mtu() -> anyhow::Result<()>
     })
     .await?;
 
+    internal_bridge_is_harmless_or_reported(host, major).await?;
+
     let status = host.weft(&["status"]).await?.stdout;
     ensure!(!status.contains("userland-proxy"), "{status}");
     docker(host, "rm --force web").await?;
@@ -349,6 +352,31 @@ async fn neighbours_reach_published_ports_without_the_proxy() -> anyhow::Result<
     until_page(&stranger, SocketAddr::new(public, 8080)).await?;
     ensure_access(&[(&stranger, &db, &[])]).await?;
     engines.end()
+}
+
+async fn internal_bridge_is_harmless_or_reported(
+    host: &EngineHost,
+    major: u32,
+) -> anyhow::Result<()> {
+    let warning = "container mixed has neither Internet access nor ports";
+    let mixed = start(host, "mixed", "--network app").await?;
+    docker(host, "network create --internal closed").await?;
+
+    docker(host, "network connect closed mixed").await?;
+
+    if major < 25 {
+        until_status(host, warning).await?;
+        ensure!(!reaches_outside(&mixed, None).await?);
+        docker(host, "network create routed").await?;
+        docker(host, "network connect routed mixed").await?;
+    }
+    until("the container has its route", async || {
+        let status = host.weft(&["status"]).await?.stdout;
+        let works = reaches_outside(&mixed, None).await? && !status.contains(warning);
+        Ok(Observation::when(works, || status))
+    })
+    .await?;
+    docker(host, "rm --force mixed").await.map(drop)
 }
 
 fn udp_client_may_start_before_its_server(

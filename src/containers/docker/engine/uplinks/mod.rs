@@ -44,6 +44,8 @@ struct UplinkNeeds {
     /// One of its IPv6 addresses in the Weft networks that are not internal.
     ipv6_address: Option<Ipv6Addr>,
     has_other_ipv6_route: bool,
+    /// Whether the engine prefers an internal bridge to the gateway bridge, for the default route and the published ports.
+    has_internal_route: bool,
     /// Set if it may create tunnels and rules, and has its default route from the gateway bridge.
     admin: Option<NetworkAdmin>,
 }
@@ -151,6 +153,10 @@ impl EngineFollower {
         // The isolation must not depend on IPv6.
         let mut warnings = self.apply_gateway(id, &needs.sandbox).await?;
         attached?;
+        let name = self.containers.name(id).map_or(id, String::as_str);
+        warnings.extend(needs.has_internal_route.then(|| format!(
+            "container {name} has neither Internet access nor ports from --publish, because Docker before 25 takes its default route from its internal bridge; connect it also to a bridge that is not internal, or upgrade Docker"
+        )));
         let Some(admin) = needs.admin else {
             return Ok(warnings);
         };
@@ -158,7 +164,6 @@ impl EngineFollower {
         let network = self.controller.context.network_by_id(admin.network).await?;
         let is_chosen = interface_prefix(&network).is_some_and(|prefix| prefix == "eth");
         let gateway = gateway.filter(|interface| interface != "eth0" && !is_chosen);
-        let name = self.containers.name(id).map_or(id, String::as_str);
         warnings.extend(gateway.map(|interface| format!(
             "container {name} may have a firewall, and its rules for eth0 do not apply to its default route on {interface}; to have that route on eth0, run `weft network update {} --option {PREFIX_OPTION}=lan` and restart the container, or keep the names with the value eth",
             network.name
@@ -183,6 +188,9 @@ impl EngineFollower {
         let macs = attachments
             .iter()
             .filter_map(|(attachment, _)| attachment.mac_address.parse().ok());
+        let has_internal_bridge = attachments
+            .iter()
+            .any(|(_, network)| network.internal && network.driver == "bridge");
         Some(UplinkNeeds {
             sandbox: container.sandbox().to_owned(),
             ipv6_address: ours
@@ -191,6 +199,10 @@ impl EngineFollower {
             has_other_ipv6_route: others
                 .iter()
                 .any(|(attachment, _)| !attachment.ipv6_address.is_empty()),
+            has_internal_route: has_internal_bridge
+                && self.version.has_internal_gateways()
+                && network.is_some()
+                && others.is_empty(),
             admin: network
                 .filter(|_| is_admin && others.is_empty())
                 .map(|network| NetworkAdmin {
