@@ -76,7 +76,7 @@ pub(super) const DOCUMENTED: &[DocumentedDifference] = &[
     },
     DocumentedDifference {
         subject: "`web.DOMAIN` in a container with only internal networks",
-        applies_to: |runtime| matches!(runtime, Runtime::Docker(25..)),
+        applies_to: |runtime| !runtime.is_podman(),
         explains: |found| {
             let is_none = |answer: &str| answer == FAILED || answer == "{}";
             let is_search = found.name().is_some_and(|name| name.contains('.'))
@@ -151,6 +151,19 @@ pub(super) const DOCUMENTED: &[DocumentedDifference] = &[
                 .iter()
                 .any(|network| address.contains(&format!("@{}/", network.name)));
             !is_shared && found.weft == FAILED
+        },
+    },
+    DocumentedDifference {
+        subject: "Podman: public names beside an internal bridge",
+        applies_to: Runtime::is_podman,
+        explains: |found| {
+            let mut bridges = found.networks.iter().filter(|network| !network.is_weft);
+            let is_none = found.weft == "NXDomain {}" || found.weft == "{}";
+            bridges.clone().next().is_some()
+                && bridges.all(|network| network.is_internal)
+                && found.networks.iter().any(|network| !network.is_internal)
+                && is_none
+                && !found.bridge.contains('@')
         },
     },
     DocumentedDifference {

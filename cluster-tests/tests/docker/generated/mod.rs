@@ -24,6 +24,8 @@ use super::WEFT;
 
 /// The seeds of the gate. Together they show every documented difference.
 const GATE_SEEDS: [u64; 3] = [0, 1, 10];
+/// The same for Podman.
+const PODMAN_SEEDS: [u64; 3] = [0, 1, 1_347_602_503];
 /// The seeds of the gate for projects with a life: one for each kind of boot.
 const LIFE_SEEDS: [u64; 2] = [0, 701];
 /// Maximum number of differences in an error.
@@ -64,6 +66,7 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
             (first.parse()?..end.parse()?).collect()
         }
         None if has_life => LIFE_SEEDS.to_vec(),
+        None if kind == RuntimeKind::Podman => PODMAN_SEEDS.to_vec(),
         None => GATE_SEEDS.to_vec(),
     };
     let mut engines = Engines::start(WEFT, 2).await?;
@@ -79,6 +82,9 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for seed in seeds {
         let mut project = Project::generate(seed);
+        if matches!(runtime, Runtime::Docker(..25)) {
+            project.avoid_internal_routes();
+        }
         let life = if has_life {
             ProjectLife::generate(seed, &mut project)
         } else {
@@ -89,7 +95,7 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
                 eprintln!("seed {seed}: {rows:?}");
                 seen.extend(rows);
             }
-            Err(error) => failures.push(format!("seed {seed}: {error:#}")),
+            Err(error) => failures.push(format!("seed {seed}: {error:#}\n{project:?}")),
         }
         remove_project(&engines, runtime)
             .await
@@ -131,7 +137,8 @@ async fn compare_project(
         containers,
     }
     .ask_all()
-    .await?;
+    .await
+    .context("with bridges")?;
     ensure_bound_sockets_work(&expected)?;
     runtime.remove_all(engines).await?;
 
@@ -151,7 +158,8 @@ async fn compare_project(
         containers,
     }
     .ask_all()
-    .await?;
+    .await
+    .context("with Weft")?;
 
     explain(runtime, project, &expected, &actual)
 }
@@ -248,7 +256,7 @@ fn explain(
         .collect();
     ensure!(
         count == 0,
-        "{count} of {} answers differ:\n{}\n{project:?}",
+        "{count} of {} answers differ:\n{}",
         expected.len(),
         shown.join("\n")
     );

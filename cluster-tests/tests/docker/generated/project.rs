@@ -192,6 +192,20 @@ impl Project {
         }
     }
 
+    /// Follows the manual for Docker before 25: a container with an internal bridge gets its default route from a bridge.
+    pub(super) fn avoid_internal_routes(&mut self) {
+        for service in &self.services {
+            let networks = self.networks_of(service);
+            let mut routed = networks.iter().filter(|network| !network.is_internal);
+            if !self.is_isolated(service) && routed.all(|network| network.is_weft) {
+                for attachment in &service.attachments {
+                    let network = &mut self.networks[attachment.network];
+                    network.is_internal &= network.is_weft;
+                }
+            }
+        }
+    }
+
     /// Returns the names of all containers, each with its service.
     pub(super) fn containers(&self) -> impl Iterator<Item = (String, &ProjectService)> {
         self.services.iter().flat_map(move |service| {

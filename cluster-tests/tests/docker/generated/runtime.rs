@@ -153,8 +153,11 @@ impl Runtime {
                 .await?;
             if service.sidecar_of.is_none() {
                 container.install_firewall()?;
-                if variant == Variant::Bridges && project.is_isolated(service) {
-                    // Docker before 25 adds this route, and drops its packets.
+                let mut networks = project.networks_of(service).into_iter();
+                if project.is_isolated(service)
+                    && networks.any(|network| network.driver(variant) == "bridge")
+                {
+                    // Docker before 25 adds this route to a bridge, and drops its packets.
                     inside(
                         &container.namespace,
                         &["ip", "route", "flush", "exact", "0/0"],
