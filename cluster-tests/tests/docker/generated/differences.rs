@@ -68,9 +68,12 @@ pub(super) const DOCUMENTED: &[DocumentedDifference] = &[
                     ..
                 }
             );
+            let mut bridges = found.networks.iter().filter(|network| !network.is_weft);
+            let is_of_bridge = found.networks.iter().any(|network| !network.has_ipv6())
+                && bridges.any(|bridge| found.weft.contains(&format!("@{}/6", bridge.name)));
             is_ipv6
                 && found.bridge.contains("/6")
-                && found.weft == "NoError {}"
+                && (found.weft == "NoError {}" || is_of_bridge)
                 && found.service.attachments.len() > 1
         },
     },

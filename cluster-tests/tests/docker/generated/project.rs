@@ -410,6 +410,10 @@ impl Project {
 }
 
 impl ProjectNetwork {
+    pub(super) fn has_ipv6(&self) -> bool {
+        self.ipv6_subnet.is_some()
+    }
+
     pub(super) fn driver(&self, variant: Variant) -> &'static str {
         if self.is_weft && variant == Variant::Weft {
             "weft"

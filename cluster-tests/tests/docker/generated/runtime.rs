@@ -174,7 +174,8 @@ impl Runtime {
         let script = match self {
             Self::Docker(_) => "docker ps --all --quiet | xargs -r docker rm --force
                 docker network ls --quiet --filter driver=bridge --filter label=com.docker.compose.project | xargs -r docker network rm",
-            Self::Podman(..) => "podman rm --all --force --time 0; podman network prune --force",
+            // The first pass leaves a container with two sidecars, and reports no error.
+            Self::Podman(..) => "for pass in 1 2; do podman rm --all --force --time 0; done; podman network prune --force",
         };
         for host in engines.hosts() {
             self.shell(host, script).await?;
@@ -263,10 +264,12 @@ impl Runtime {
     }
 }
 
-/// Gives the engine of a host the ids for user namespaces, until its next reboot.
+/// Gives the engine of a host the ids for user namespaces, until its next reboot. They can only mount `/proc` if the host has one
+/// without a covered file, such as its boot id.
 pub(super) async fn share_user_ids(host: &EngineHost) -> anyhow::Result<()> {
     let share = format!(
         "echo daemon:{FIRST_ID}:65536 >subids; chmod 711 ..
+        mkdir -p run/proc; mount -t proc proc run/proc
         for file in /etc/subuid /etc/subgid; do mount --bind subids $file; done"
     );
     host.shell(&share, &[]).await.map(drop)
