@@ -359,7 +359,8 @@ async fn internal_bridge_is_harmless_or_reported(
     major: u32,
 ) -> anyhow::Result<()> {
     let warning = "container mixed has neither Internet access nor ports";
-    let mixed = start(host, "mixed", "--network app").await?;
+    let published = SocketAddr::new(host.address().parse()?, 8090);
+    let mixed = start(host, "mixed", "--network app -p 8090:80").await?;
     docker(host, "network create --internal closed").await?;
 
     docker(host, "network connect closed mixed").await?;
@@ -367,6 +368,8 @@ async fn internal_bridge_is_harmless_or_reported(
     if major < 25 {
         until_status(host, warning).await?;
         ensure!(!reaches_outside(&mixed, None).await?);
+        let connected = connect_in(&host.network_namespace(), None, published).await?;
+        ensure!(connected.is_err(), "the published port works");
         docker(host, "network create routed").await?;
         docker(host, "network connect routed mixed").await?;
     }
@@ -376,6 +379,7 @@ async fn internal_bridge_is_harmless_or_reported(
         Ok(Observation::when(works, || status))
     })
     .await?;
+    until_page(&host.network_namespace(), published).await?;
     docker(host, "rm --force mixed").await.map(drop)
 }
 
