@@ -12,6 +12,10 @@ use super::{
 };
 use crate::{Traffic, WEFT, join};
 
+/// The UDP lengths of the probe of a path and of its answer. They are encrypted, so a rule has no other way to tell them apart.
+const PROBE_LEN: u16 = 53;
+const ANSWER_LEN: u16 = 51;
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and the program of the previous release"]
 async fn upgrade_and_rollback_lose_no_relayed_packets() -> anyhow::Result<()> {
@@ -50,20 +54,24 @@ async fn mixed_pair_keeps_one_family_with_a_relay_in_each() -> anyhow::Result<()
     let previous = Release::PREVIOUS.program()?;
     let mut cluster = start_with_a_relay_in_each_family(&previous).await?;
     let second = cluster.site(SECOND_RELAY)?.public_address();
+    let from_second =
+        |length| format!("ip saddr {second} udp dport 61000-65535 udp length {length}");
+    let answers = from_second(ANSWER_LEN);
+    // When the other node is slow, a node of 0.4.0 changes to the first path that answers. So only the new program gets answers.
+    PacketRule::dropping(cluster.host(HOME)?, &from_second(PROBE_LEN))?;
+    let until_upgrade = PacketRule::dropping(cluster.host(HOME)?, &answers)?;
+    cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
+    cluster.until_path(OFFICE, HOME, "relayed by n1").await?;
     let (home, office) = connect_homes(&cluster).await?;
     let traffic = Traffic::start(&home, &office)?;
     until_all_answer(&cluster, HOME).await?;
-    let probes = format!("ip saddr {second} udp dport 61000-65535");
-    // After the restart, an office of 0.4.0 would itself change to the first path that answers.
-    let delayed = PacketRule::dropping(cluster.host(HOME)?, &probes)?;
 
     cluster[HOME].restart_with(Path::new(WEFT)).await?;
     until_all_answer(&cluster, HOME).await?;
-    cluster.until_path(OFFICE, HOME, "relayed by n1").await?;
-    delayed.remove()?;
+    until_upgrade.remove()?;
 
-    let from_second = PacketRule::counting(cluster.host(HOME)?, &probes)?;
-    from_second.until_packets(3).await?;
+    let answered = PacketRule::counting(cluster.host(HOME)?, &answers)?;
+    answered.until_packets(1).await?;
     until_all_answer(&cluster, HOME).await?;
     traffic.end().await?;
     cluster.until_path(HOME, OFFICE, "relayed by n1").await?;
