@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, PublicDns, until};
 
 use super::{
     WEFT,
@@ -24,6 +24,7 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
         "set WEFT_ENGINE_ROOT to the output of `.ci/engines trixie`"
     );
     let mut engines = Engines::start(WEFT, 2).await?;
+    let _dns = PublicDns::start(&engines).await?;
     engines.start_weft().await?;
     let [docker, podman] = engines.hosts() else {
         anyhow::bail!("there must be two hosts")
@@ -144,6 +145,13 @@ async fn internal_resolver_is_reported(host: &EngineHost) -> anyhow::Result<()> 
     until_status(host, "container refused resolves no public names").await?;
     let status = host.weft(&["status"]).await?.stdout;
     ensure!(!status.contains("container advised resolves"), "{status}");
+    for (container, resolves) in [("advised", true), ("refused", false)] {
+        let lookup =
+            format!("podman exec {container} busybox nslookup -type=a example.com. || true");
+        let printed = host.podman(&lookup, "").await?;
+        let has_address = printed.contains(&PublicDns::ANSWER.to_string());
+        ensure!(has_address == resolves, "{container}: {printed}");
+    }
     let remove = "podman rm --force --time 0 advised refused; podman network rm closed routed";
     host.podman(remove, "").await.map(drop)
 }
