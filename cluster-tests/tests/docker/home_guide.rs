@@ -80,7 +80,10 @@ fn variables(printed: &str) -> [(&'static str, &str); 2] {
 
 /// Returns the last word of each line, sorted. The other words have ids and times.
 fn last_words(text: &str) -> Vec<Option<&str>> {
-    let lines = text.lines();
+    // On a busy machine, each command may have to wait.
+    let lines = text
+        .lines()
+        .filter(|line| !line.starts_with("waiting for "));
     let mut words: Vec<_> = lines.map(|line| line.split_whitespace().last()).collect();
     words.sort_unstable();
     words
