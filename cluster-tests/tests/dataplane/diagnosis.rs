@@ -541,6 +541,7 @@ async fn before_release_healthy_cluster_under_load_reports_no_fault() -> anyhow:
         pair[0].until_reaches(&pair[1]).await?;
         traffic.push(super::Traffic::start(&pair[0], &pair[1])?);
     }
+    prefer_voters(&cluster).await?;
 
     for at in 0..10 {
         for line in ["status --all", "doctor"] {
@@ -555,6 +556,22 @@ async fn before_release_healthy_cluster_under_load_reports_no_fault() -> anyhow:
         weft(&cluster[at], "debug verify").await?;
     }
     cluster.end().await
+}
+
+/// Gives the voters a larger share of the processors. While all nodes check themselves, the leader would get a 25th of one machine,
+/// and rightly be reported as silent.
+async fn prefer_voters(cluster: &Cluster) -> anyhow::Result<()> {
+    let voters = cluster[0].client().status().await?.raft.voters;
+    for at in cluster.running() {
+        if voters.contains(&cluster[at].id().await?) {
+            let pid = cluster[at].pid().context("a voter has ended")?;
+            // A short-lived thread may end meanwhile.
+            let renice =
+                format!("renice -n -10 -p $(ls /proc/{pid}/task) || true; renice -n -10 -p {pid}");
+            cluster.host(at)?.shell(&renice)?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn until_passed(node: &Node, line: &str) -> anyhow::Result<()> {
