@@ -1,9 +1,12 @@
 //! The netlink messages of nftables: attributes, framing and responses. The constants have the names of the kernel's headers.
 
-use std::io;
+use std::{
+    hash::{BuildHasher, RandomState},
+    io,
+};
 
 use nix::libc;
-use rtnetlink::sys::{AsyncSocketExt, SocketAddr, TokioSocket};
+use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 
 use super::TableFamily;
 
@@ -22,6 +25,8 @@ const SUBSYSTEM: u8 = libc::NFNL_SUBSYS_NFTABLES as u8;
 const NETLINK_HEADER: usize = 16;
 /// Length of the netlink header and the netfilter header that follows it.
 const BOTH_HEADERS: usize = 20;
+/// The ports of [`bind`] are this number and the next 30 bits. The kernel chooses only process ids and negative numbers.
+const FIRST_PORT: u32 = 1 << 30;
 
 /// A sequence of encoded attributes.
 #[derive(Clone, Debug, Default)]
@@ -118,6 +123,20 @@ pub(super) fn encode(
         &body.0,
     ];
     parts.concat()
+}
+
+/// Binds a socket that may own a table or a queue to a random port, and returns that port.
+///
+/// When a socket closes, the kernel first frees its port, and then deletes all that belongs to this port. The port that the kernel
+/// would choose is the process id, so the new socket could lose its table to one that another thread is still closing.
+pub(super) fn bind(socket: &mut TokioSocket) -> io::Result<u32> {
+    loop {
+        let port = FIRST_PORT + RandomState::new().hash_one(()) as u32 % FIRST_PORT;
+        match socket.socket_mut().bind(&SocketAddr::new(port, 0)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            bound => return bound.map(|()| port),
+        }
+    }
 }
 
 /// Sends a request. Returns the attributes of each message of the response, or the first error.

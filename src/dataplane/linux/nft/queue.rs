@@ -38,7 +38,9 @@ pub(in crate::linux) struct PacketQueue {
 
 impl PacketQueue {
     pub(in crate::linux) async fn bind(namespace: File, number: u16) -> io::Result<Self> {
-        let socket = run_in_namespace(namespace, || TokioSocket::new(NETLINK_NETFILTER)).await?;
+        let open = || TokioSocket::new(NETLINK_NETFILTER);
+        let mut socket = run_in_namespace(namespace, open).await?;
+        netlink::bind(&mut socket)?;
         socket.socket_ref().set_no_enobufs(true)?;
         if setsockopt(socket.socket_ref(), RcvBufForce, &RECEIVE_BUFFER).is_err() {
             // In a user namespace the size is limited by `net.core.rmem_max`.

@@ -284,7 +284,7 @@ impl Table {
 
     async fn open_request_socket(&self) -> io::Result<TokioSocket> {
         let mut socket = self.open_socket().await?;
-        let port = socket.socket_mut().bind_auto()?.port_number();
+        let port = netlink::bind(&mut socket)?;
         self.port.store(port, Ordering::Relaxed);
         if setsockopt(socket.socket_ref(), SndBufForce, &TRANSACTION_MAX).is_err() {
             // In a user namespace the size is limited by `net.core.wmem_max`.

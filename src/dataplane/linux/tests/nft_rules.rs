@@ -5,6 +5,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
+use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 use tokio::{net::UdpSocket, sync::Notify, time::timeout};
 
 use super::{
@@ -304,6 +305,32 @@ fn only_foreign_changes_of_the_table_are_notified() {
 
         assert!(unrelated.is_err());
         timeout(SOON, changed.notified()).await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn owned_table_stays_while_other_sockets_close() {
+    in_a_namespace(async |_place| {
+        let running = Arc::new(());
+        for _ in 0..3 {
+            let running = Arc::downgrade(&running);
+            std::thread::spawn(move || {
+                while running.strong_count() > 0 {
+                    Socket::new(NETLINK_NETFILTER).unwrap().bind_auto().unwrap();
+                }
+            });
+        }
+
+        for round in 0..100 {
+            let table = Table::new(TableFamily::Inet, "t");
+            let mut transaction = table.transaction();
+            transaction.add_owned_table().add_chain(&INPUT);
+            transaction.add_rule(&INPUT, Rule::new().drop());
+            transaction.commit().await.unwrap();
+
+            assert_eq!(table.rule_count().await.unwrap(), 1, "round {round}");
+        }
     });
 }
 
