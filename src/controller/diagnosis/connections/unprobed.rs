@@ -37,6 +37,8 @@ impl Unprobed {
         sandboxes: &ProbeSandboxes,
     ) {
         let name = &container.expected.endpoint;
+        // Before and after the list, because a server may end or start meanwhile.
+        let mut of_weft = sandboxes.server_ports().await;
         for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
             let sockets = match container.inspector.listening(protocol).await {
                 Ok(sockets) => sockets,
@@ -44,10 +46,8 @@ impl Unprobed {
                     return self.add_endpoint(name, format!("cannot list the sockets: {error}"));
                 }
             };
-            // After the list, so that a server that has just started is known.
-            let mut of_weft = Vec::new();
             if protocol == PortProtocol::Tcp {
-                of_weft = sandboxes.server_ports().await;
+                of_weft.extend(sandboxes.server_ports().await);
                 // Without this answer, the list has one port too many.
                 of_weft.extend(container.inspector.dns_ports().await.unwrap_or_default());
             }
