@@ -3,12 +3,11 @@
 use std::{fmt, net::SocketAddr};
 
 use weft_api::http::LocalApi;
-use weft_controller::ControllerError;
 use weft_core::model::{Label, LabelChange, NodeId};
 
 use crate::{
     Error, Member, Network, NetworkOptions, NodeBuilder, Watch, members,
-    runtime::{NodeRuntime, NodeThread, retry},
+    runtime::{NodeRuntime, NodeThread},
 };
 
 /// A member of a cluster that runs in this process.
@@ -45,11 +44,7 @@ impl Node {
     pub async fn token(&self) -> Result<String, Error> {
         self.runtime
             .call(async |api| {
-                // A node that has just joined may not know the leader yet.
-                let token = retry(
-                    || api.controller().trust.joins.token(false),
-                    |error| matches!(error, ControllerError::NoLeader),
-                );
+                let token = api.controller().trust.joins.token(false);
                 Ok(token.await?.to_string())
             })
             .await

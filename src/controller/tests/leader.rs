@@ -233,6 +233,21 @@ async fn rotated_token_replaces_the_previous_one() {
 }
 
 #[tokio::test]
+async fn node_that_has_just_joined_waits_for_the_token() {
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
+    let joins = &a.controller.trust.joins;
+    let admitted = joins.admit(newcomer(2, "n2", SECRET), anonymous());
+    admitted.await.unwrap();
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
+
+    let (token, ()) = tokio::join!(b.controller.trust.joins.token(false), b.connect(&a));
+
+    assert_eq!(token.unwrap().secret, SECRET);
+}
+
+#[tokio::test]
 async fn follower_forwards_joins_and_requests_once() {
     let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let (a, b) = start_pair(&cluster, &disks).await;

@@ -10,7 +10,11 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::select_ok;
-use tokio::{net::TcpStream, sync::watch, time::timeout};
+use tokio::{
+    net::TcpStream,
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 use weft_core::{
     allocator::{Action, AllocatorError, NodeAdmission},
     diagnosis::list,
@@ -37,6 +41,10 @@ use crate::{
 
 /// Time limit for the leader's answer. The joining node waits longer, so it receives an error that names the slow node.
 const LEADER_DEADLINE: Duration = Duration::from_secs(8);
+
+/// Shortest and longest pause before the leader is asked for the token again.
+const TOKEN_PAUSE_MIN: Duration = Duration::from_millis(20);
+const TOKEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Time limit for a sign of life of a node that is to be replaced.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -337,6 +345,20 @@ impl JoinService {
         Ok(JoinToken { ca_digest, secret })
     }
 
+    /// Repeats [`Self::ask_token`] for a while. A node that has just joined may neither know nor reach the leader yet.
+    async fn wait_for_token(&self) -> Result<JoinToken, ControllerError> {
+        let deadline = Instant::now() + LEADER_DEADLINE;
+        let mut pause = TOKEN_PAUSE_MIN;
+        loop {
+            match self.ask_token().await {
+                Err(ControllerError::NoLeader) if Instant::now() + pause < deadline => {}
+                result => return result,
+            }
+            sleep(pause).await;
+            pause = TOKEN_PAUSE_MAX.min(pause * 2);
+        }
+    }
+
     async fn ask_leader_for_token(&self) -> WholeTokenAnswer {
         let leader = self.raft.leader()?;
         let answer = self.ask_leader(leader, Bytes::from_static(FULL_TOKEN_REQUEST));
@@ -378,7 +400,7 @@ impl JoinService {
     pub async fn token(&self, rotate: bool) -> Result<JoinToken, ControllerError> {
         match rotate {
             true => self.authorities.rotate_token().await,
-            false => self.ask_token().await,
+            false => self.wait_for_token().await,
         }
     }
 }
