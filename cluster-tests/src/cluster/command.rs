@@ -5,7 +5,7 @@ use std::{process::Stdio, time::Duration};
 use anyhow::{Context, ensure};
 use serde::de::DeserializeOwned;
 use tokio::{
-    io::AsyncWriteExt,
+    io::{AsyncWriteExt, copy},
     process::Command,
     signal::{
         ctrl_c,
@@ -46,17 +46,28 @@ pub async fn run(mut command: Command, input: &[u8]) -> anyhow::Result<CommandOu
         let _ = stdin.write_all(input).await;
         drop(stdin);
     };
+    let mut output = child.stdout.take().context("no standard output")?;
+    let mut errors = child.stderr.take().context("no standard error")?;
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let ended = timeout(COMMAND_MAX, async {
-        tokio::join!(feed, child.wait_with_output()).1
+        let read = async {
+            tokio::try_join!(
+                copy(&mut output, &mut stdout),
+                copy(&mut errors, &mut stderr)
+            )
+        };
+        tokio::join!(feed, read).1?;
+        child.wait().await
     });
-    let output = ended
-        .await
-        .with_context(|| format!("timeout after {COMMAND_MAX:?}: {line}"))??;
+    let ended = ended.await;
+    let [stdout, stderr] = [stdout, stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+    let status = ended
+        .with_context(|| format!("timeout after {COMMAND_MAX:?}: {line}: {stdout}{stderr}"))??;
     Ok(CommandOutput {
         line,
-        code: output.status.code(),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        code: status.code(),
+        stdout,
+        stderr,
     })
 }
 
