@@ -14,8 +14,8 @@ use tokio::{
     time::timeout,
 };
 
-/// Default time limit of a command.
-const COMMAND_MAX: Duration = Duration::from_secs(120);
+/// A command that takes longer is taken to hang. A round of `weft chaos --compose` can need minutes beside other tests.
+const COMMAND_MAX: Duration = Duration::from_mins(5);
 
 /// The result of a command.
 #[derive(Debug, Clone)]
