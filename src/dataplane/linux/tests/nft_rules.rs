@@ -328,6 +328,8 @@ fn owned_table_stays_while_other_sockets_close() {
             transaction.add_owned_table().add_chain(&INPUT);
             transaction.add_rule(&INPUT, Rule::new().drop());
             transaction.commit().await.unwrap();
+            // Lets the other threads finish closing.
+            tokio::time::sleep(Duration::from_millis(5)).await;
 
             assert_eq!(table.rule_count().await.unwrap(), 1, "round {round}");
         }
