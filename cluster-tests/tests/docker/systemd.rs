@@ -205,10 +205,12 @@ async fn upgrade(host: &SystemdHost) -> anyhow::Result<()> {
 
     host.shell(&script, &[]).await?;
 
-    let answers = host.shell("grep -o 'seq=[0-9]*' pings", &[]).await?;
+    // On a busy host, one answer can overtake another.
+    let sorted = "grep -o 'seq=[0-9]*' pings | sort --version-sort";
+    let answers = host.shell(sorted, &[]).await?;
     let mut numbered = answers.lines().enumerate();
     ensure!(
-        numbered.all(|(number, line)| line == format!("seq={number}")),
+        !answers.is_empty() && numbered.all(|(number, line)| line == format!("seq={number}")),
         "{answers}"
     );
     let status = host
