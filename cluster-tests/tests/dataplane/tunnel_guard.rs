@@ -188,7 +188,8 @@ async fn member_routes_and_bridges_the_tunnels_of_other_members() -> anyhow::Res
     shell(&router, FORWARD)?;
     shell(
         &router,
-        "ip link add vms up type bridge nf_call_iptables 1; ip address add 198.51.100.1/24 dev vms",
+        "ip link add vms up address 02:00:00:00:00:01 type bridge nf_call_iptables 1
+         ip address add 198.51.100.1/24 dev vms",
     )?;
     for at in [2, 3] {
         let host = underlay.host(at).path();
@@ -229,10 +230,18 @@ async fn member_routes_and_bridges_the_tunnels_of_other_members() -> anyhow::Res
         }
     }
     // A bridge without an address has no reverse path. Proxmox puts one before each virtual machine.
+    // Without systemd's default for `rp_filter`, it would answer ARP requests, and the guests would use it as their router.
     let script = "ip link add firewall up type bridge nf_call_iptables 1
+        echo 2 >/proc/sys/net/ipv4/conf/firewall/rp_filter
         ip link add inner master firewall up type veth peer name outer
         ip link set outer master vms up; ip link set vm2 master firewall";
     shell(&router, script)?;
+    for at in [2, 3] {
+        shell(
+            &cluster.underlay()?.host(at).path(),
+            "ip neighbour flush all",
+        )?;
+    }
     for other in &endpoints {
         endpoints[2].until_reaches(other).await?;
     }
