@@ -98,7 +98,11 @@ pub(super) const DOCUMENTED: &[DocumentedDifference] = &[
                     found.question,
                     Question::ShortId(_) | Question::Reverse(_) | Question::TimeToLive
                 );
-            let may_be_passed_on = !found.bridge.contains('@')
+            // musl ends a lookup if the query with a search domain fails.
+            let is_search =
+                found.is_by("musl") && found.service.search_domain.is_some() && found.weft == "{}";
+            let may_be_passed_on = is_search
+                || !found.bridge.contains('@')
                 || found.networks.iter().any(|network| !network.is_weft);
             found.service.firewall == Some(ContainerFirewall::OnlyRoot)
                 && is_query
