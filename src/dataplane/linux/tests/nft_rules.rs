@@ -1,6 +1,7 @@
 //! Typed nftables rules, as `nft` lists them and as they act on packets.
 
 use std::{
+    fs::{File, read_to_string},
     io::ErrorKind,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
@@ -12,6 +13,7 @@ use super::{
     nft::{
         Address, Chain, Hook, InterfaceName, Map, Protocol, Rule, Set, Table, TableFamily,
         operand::{self, constant},
+        queue::PacketQueue,
     },
     *,
 };
@@ -312,15 +314,7 @@ fn only_foreign_changes_of_the_table_are_notified() {
 #[ignore = "needs root"]
 fn owned_table_stays_while_other_sockets_close() {
     in_a_namespace(async |_place| {
-        let running = Arc::new(());
-        for _ in 0..3 {
-            let running = Arc::downgrade(&running);
-            std::thread::spawn(move || {
-                while running.strong_count() > 0 {
-                    Socket::new(NETLINK_NETFILTER).unwrap().bind_auto().unwrap();
-                }
-            });
-        }
+        let _closing = keep_closing_sockets();
 
         for round in 0..100 {
             let table = Table::new(TableFamily::Inet, "t");
@@ -334,6 +328,37 @@ fn owned_table_stays_while_other_sockets_close() {
             assert_eq!(table.rule_count().await.unwrap(), 1, "round {round}");
         }
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn packet_queue_stays_while_other_sockets_close() {
+    in_a_namespace(async |_place| {
+        let _closing = keep_closing_sockets();
+
+        for number in 0..100 {
+            let namespace = File::open("/proc/thread-self/ns/net").unwrap();
+            let _queue = PacketQueue::bind(namespace, number).await.unwrap();
+
+            let queues = read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue").unwrap();
+            let is_own = |line: &str| line.trim_start().starts_with(&format!("{number} "));
+            assert!(queues.lines().any(is_own), "round {number}: {queues}");
+        }
+    });
+}
+
+/// Opens and closes sockets with the ports that the kernel chooses, until the result is dropped.
+fn keep_closing_sockets() -> Arc<()> {
+    let running = Arc::new(());
+    for _ in 0..3 {
+        let running = Arc::downgrade(&running);
+        std::thread::spawn(move || {
+            while running.strong_count() > 0 {
+                Socket::new(NETLINK_NETFILTER).unwrap().bind_auto().unwrap();
+            }
+        });
+    }
+    running
 }
 
 /// A namespace whose interface `inner` is connected to `outer` in the namespace of the test.
