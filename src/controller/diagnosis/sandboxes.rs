@@ -367,3 +367,11 @@ async fn until_ended(ends: watch::Receiver<Instant>) {
         sleep_until(end).await;
     }
 }
+
+#[cfg(test)]
+impl ProbeSandboxes {
+    /// Answers probes in a namespace without an endpoint, and returns the port of the server.
+    pub(super) async fn serve_in(&self, sandbox: &OwnSandbox) -> u16 {
+        self.servers.serve(sandbox).await.unwrap().own_port
+    }
+}

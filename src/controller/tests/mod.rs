@@ -6,7 +6,7 @@
 
 mod barrier;
 mod cancellation;
-mod cluster;
+pub(crate) mod cluster;
 mod engine;
 mod faults;
 mod intents;
