@@ -1,4 +1,4 @@
-//! Hosts with a closed UDP port or a wrong clock: the nodes keep working, and name the fault.
+//! Hosts with a closed UDP port, a wrong clock or overload: the nodes keep working, and name the fault.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,6 +6,8 @@ use cluster_tests::{
     chaos::{HostOperation, HostPlan, run_on_hosts},
     cluster::{Cluster, FakeClock, Observation, Underlay, inside},
 };
+use nix::sys::signal::Signal;
+use tokio::time::sleep;
 
 use crate::WEFT;
 
@@ -44,6 +46,33 @@ async fn node_with_a_closed_udp_port_receives_entries_and_all_nodes_report_it() 
     inside(&closed, &["nft", "delete table inet closed"])?;
     until_problem(&cluster, &[0, 1, 2], "").await?;
     cluster.stop().await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; .ci/run runs it"]
+async fn overloaded_node_reports_a_silent_member_before_the_command_gives_up() -> anyhow::Result<()>
+{
+    // The frozen node counts as alive, so it is asked.
+    let settings = [("WEFT_MEMBERSHIP", "suspect-for=5m")];
+    let cluster = Cluster::start_with_env(WEFT, 2, &settings).await?;
+    // Timers that are this late would extend the wait beyond the 90 s of the command.
+    let overload = async || {
+        for signal in [Signal::SIGSTOP, Signal::SIGCONT].repeat(3) {
+            cluster[0].signal(signal)?;
+            sleep(Duration::from_millis(1_500)).await;
+        }
+        anyhow::Ok(())
+    };
+    cluster[1].signal(Signal::SIGSTOP)?;
+    overload().await?;
+
+    let (ran, overloaded) = tokio::join!(cluster[0].run_line("status --all"), overload());
+
+    cluster[1].signal(Signal::SIGCONT)?;
+    overloaded?;
+    let ran = ran?;
+    assert!(ran.stdout.contains("within 70s"), "{ran:?}");
     cluster.end().await
 }
 
