@@ -336,7 +336,7 @@ fn packet_queue_stays_while_other_sockets_close() {
     in_a_namespace(async |_place| {
         let _closing = keep_closing_sockets();
 
-        for number in 0..100 {
+        for number in 0..500 {
             let namespace = File::open("/proc/thread-self/ns/net").unwrap();
             let _queue = PacketQueue::bind(namespace, number).await.unwrap();
 
