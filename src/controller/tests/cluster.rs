@@ -52,7 +52,7 @@ pub(super) const TIMINGS: RaftTimings = RaftTimings {
 };
 
 /// Test nodes with shared state that a leader would have committed.
-pub(crate) struct TestCluster {
+pub(super) struct TestCluster {
     cluster: ClusterId,
     ca: Ca,
     keyring: Keyring,
@@ -65,7 +65,7 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         let cluster = ClusterId(7);
         let ca = Ca::create(cluster).unwrap();
         let key = ClusterKey::random(&mut crate::context::entropy());
@@ -227,7 +227,7 @@ impl TestCluster {
     }
 
     /// Starts a node with a data directory. An earlier node with this directory must have stopped.
-    pub(crate) async fn start(&self, number: u64, disk: &tempfile::TempDir, spy: Spy) -> Node {
+    pub(super) async fn start(&self, number: u64, disk: &tempfile::TempDir, spy: Spy) -> Node {
         let id = NodeId(number);
         // A blocking access of the earlier node can end after its task.
         let mut opened = Store::open(disk.path());
@@ -315,8 +315,8 @@ fn registry(spy: Spy) -> Registry {
 }
 
 /// A running node.
-pub(crate) struct Node {
-    pub(crate) controller: Controller,
+pub(super) struct Node {
+    pub(super) controller: Controller,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -386,7 +386,7 @@ impl Node {
 
 /// A driver that publishes one entry for each endpoint in the table `spied`, and records its calls and events.
 #[derive(Clone)]
-pub(crate) struct Spy {
+pub(super) struct Spy {
     pub(super) received: mpsc::Sender<TableEvent>,
     pub(super) scope: Scope,
     pub(super) table: &'static str,
@@ -404,7 +404,7 @@ pub(crate) struct Spy {
 }
 
 impl Spy {
-    pub(crate) fn new() -> (Self, EventReceiver) {
+    pub(super) fn new() -> (Self, EventReceiver) {
         let (received, events) = mpsc::channel(1024);
         let spy = Self {
             received,
@@ -431,7 +431,7 @@ impl Spy {
 }
 
 /// Receiver of the events that a spy records.
-pub(crate) struct EventReceiver {
+pub(super) struct EventReceiver {
     events: mpsc::Receiver<TableEvent>,
 }
 
@@ -580,7 +580,7 @@ impl Driver for Spy {
     }
 }
 
-pub(crate) fn name(text: &str) -> Name {
+pub(super) fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 

@@ -6,7 +6,7 @@
 
 mod barrier;
 mod cancellation;
-pub(crate) mod cluster;
+mod cluster;
 mod engine;
 mod faults;
 mod intents;
@@ -14,6 +14,7 @@ mod keys;
 mod labels;
 mod large_tables;
 mod leader;
+mod probe_servers;
 mod reservations;
 mod restarts;
 mod shared_keys;

@@ -109,10 +109,9 @@ fn can_probe(port: Port) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::{net::TcpListener, pin::pin};
+mod test_container {
+    use std::net::TcpListener;
 
-    use futures_util::{FutureExt, future::maybe_done};
     use nix::sched::{CloneFlags, unshare};
     use weft_core::{
         diagnosis::evidence::ExpectedInterface,
@@ -121,54 +120,55 @@ mod tests {
     use weft_dataplane::{Inspector, OpenSandbox};
 
     use super::*;
-    use crate::tests::cluster::{Spy, TestCluster, name};
+    use crate::diagnosis::Diagnostics;
 
-    #[tokio::test]
-    #[ignore = "needs root"]
-    async fn server_that_ends_during_the_list_is_no_port_of_the_container() {
-        let disk = tempfile::tempdir().unwrap();
-        let node = TestCluster::new().start(1, &disk, Spy::new().0).await;
-        let sandboxes = &node.controller.diagnosis.sandboxes;
-        let container = empty_container().await;
-        let listen = |port| {
-            let bind = || TcpListener::bind(("0.0.0.0", port));
-            container.inspector.visit(bind).unwrap()
-        };
-        let _unsupported = listen(50_051);
-        let ended = sandboxes.serve_in(&container).await;
-
-        let mut unprobed = Unprobed::default();
-        {
-            let mut list = pin!(maybe_done(unprobed.add_ports_of(&container, sandboxes)));
-            // This starts the thread that reads the sockets.
-            list.as_mut().now_or_never();
-            // Another port needs another server.
-            let _added = listen(80);
-            assert_ne!(sandboxes.serve_in(&container).await, ended);
-            list.await;
-        }
-
-        let listed = Vec::from_iter(unprobed.0.into_values().flatten());
-        assert_eq!(listed, ["port 50051/tcp of web"]);
+    /// An empty namespace with the name `web`.
+    pub(crate) struct TestContainer<'a> {
+        sandboxes: &'a ProbeSandboxes,
+        sandbox: OwnSandbox,
     }
 
-    async fn empty_container() -> OwnSandbox {
-        let created = std::thread::spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            OpenSandbox::at("/proc/thread-self/ns/net".as_ref()).unwrap()
-        });
-        let namespace = created.join().unwrap().unwrap();
-        OwnSandbox {
-            endpoint: EndpointId(1),
-            path: None,
-            inspector: Inspector::open(Some(namespace)).await.unwrap(),
-            expected: ExpectedInterface {
-                network: name("app"),
-                endpoint: name("web"),
-                mac: Mac([2; 6]),
-                addresses: vec![[10, 0, 0, 2].into()],
-                peer_mac: None,
-            },
+    impl Diagnostics {
+        pub(crate) async fn test_container(&self) -> TestContainer<'_> {
+            let created = std::thread::spawn(|| {
+                unshare(CloneFlags::CLONE_NEWNET).unwrap();
+                OpenSandbox::at("/proc/thread-self/ns/net".as_ref()).unwrap()
+            });
+            let namespace = created.join().unwrap().unwrap();
+            let sandbox = OwnSandbox {
+                endpoint: EndpointId(1),
+                path: None,
+                inspector: Inspector::open(Some(namespace)).await.unwrap(),
+                expected: ExpectedInterface {
+                    network: Name::new("app").unwrap(),
+                    endpoint: Name::new("web").unwrap(),
+                    mac: Mac([2; 6]),
+                    addresses: vec![[10, 0, 0, 2].into()],
+                    peer_mac: None,
+                },
+            };
+            TestContainer {
+                sandboxes: &self.sandboxes,
+                sandbox,
+            }
+        }
+    }
+
+    impl TestContainer<'_> {
+        pub(crate) fn listen(&self, port: u16) -> TcpListener {
+            let bind = || TcpListener::bind(("0.0.0.0", port));
+            self.sandbox.inspector.visit(bind).unwrap()
+        }
+
+        /// Returns the port of the server.
+        pub(crate) async fn serve_probes(&self) -> u16 {
+            self.sandboxes.serve_in(&self.sandbox).await
+        }
+
+        pub(crate) async fn unprobed_ports(&self) -> Vec<String> {
+            let mut unprobed = Unprobed::default();
+            unprobed.add_ports_of(&self.sandbox, self.sandboxes).await;
+            unprobed.0.into_values().flatten().collect()
         }
     }
 }
