@@ -14,7 +14,7 @@ pub struct Release(pub &'static str);
 
 impl Release {
     /// The newest release. A cluster can go back to it as long as it has used no new feature.
-    pub const PREVIOUS: Self = Self("0.4.0");
+    pub const PREVIOUS: Self = Self("0.5.0");
 
     /// Returns the path of its program, which `.ci/released` builds. `WEFT_RELEASED` names another directory with a program
     /// `weft-VERSION`.

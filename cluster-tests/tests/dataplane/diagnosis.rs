@@ -325,7 +325,7 @@ async fn trace_follows_an_encrypted_network_also_to_earlier_releases() -> anyhow
         until_passed(&cluster[0], TO_SERVER).await?;
     }
 
-    for release in [Release::PREVIOUS, Release("0.3.0")] {
+    for release in [Release::PREVIOUS, Release("0.4.0"), Release("0.3.0")] {
         let program = release.program()?;
         cluster[1].restart_with(Path::new(&program)).await?;
         until_passed(&cluster[0], TO_SERVER).await?;

@@ -74,14 +74,26 @@ async fn data_of_0_4_0_opens_completely() -> anyhow::Result<()> {
 
     check_data_since_0_2_0(&cluster, "10.10.2.0/24").await?;
     check_services_since_0_3_0(&cluster[1]).await?;
-    until("another node lists the permissions of db", async || {
-        let output = cluster[0].run_line("policy ls app").await?;
-        let listed = output.done()?;
-        let parts = ["enforce", "5432", "7000-7009/udp"];
-        let is_complete = parts.iter().all(|part| listed.contains(part));
-        Ok(Observation::when(is_complete, || listed.to_owned()))
-    })
-    .await?;
+    check_policy_since_0_4_0(&cluster[0]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn data_of_0_5_0_opens_completely() -> anyhow::Result<()> {
+    let cluster = open_with_setting(Release("0.5.0"), 2, "the later value").await?;
+
+    check_data_since_0_2_0(&cluster, "10.10.2.0/24").await?;
+    check_services_since_0_3_0(&cluster[1]).await?;
+    check_policy_since_0_4_0(&cluster[0]).await?;
+    // The other entry of this table has expired.
+    until_entries(&cluster, "app", "lives", &["with-web=1"]).await?;
+    let left = cluster[0].run_line("endpoint leave app web").await?;
+    left.done()?;
+    until_entries(&cluster, "app", "lives", &[]).await?;
+    // The entry of n3 has lost against that of n1, and is still stored.
+    let removed = cluster[0].run_line("table rm wide settings k").await?;
+    removed.done()?;
+    until_entries(&cluster, "wide", "settings", &["k=a value with spaces"]).await?;
     cluster.end().await
 }
 
@@ -93,6 +105,11 @@ async fn backup_of_0_3_0_is_restored() -> anyhow::Result<()> {
 #[tokio::test]
 async fn backup_of_0_4_0_is_restored() -> anyhow::Result<()> {
     check_backup(Release("0.4.0")).await
+}
+
+#[tokio::test]
+async fn backup_of_0_5_0_is_restored() -> anyhow::Result<()> {
+    check_backup(Release("0.5.0")).await
 }
 
 /// Restores the backup of a release, and compares the networks and services.
@@ -124,6 +141,18 @@ async fn check_backup(release: Release) -> anyhow::Result<()> {
     })
     .await?;
     cluster.end().await
+}
+
+/// A node lists the permissions of an endpoint on another one.
+async fn check_policy_since_0_4_0(node: &Node) -> anyhow::Result<()> {
+    until("another node lists the permissions of db", async || {
+        let output = node.run_line("policy ls app").await?;
+        let listed = output.done()?;
+        let parts = ["enforce", "5432", "7000-7009/udp"];
+        let is_complete = parts.iter().all(|part| listed.contains(part));
+        Ok(Observation::when(is_complete, || listed.to_owned()))
+    })
+    .await
 }
 
 /// The addresses and ports of the services are still allocated.
@@ -172,12 +201,18 @@ async fn check_data_since_0_2_0(cluster: &Cluster, next_subnet: &str) -> anyhow:
 #[ignore = "needs the program of the previous release"]
 async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
     mixed_cluster_works(Release::PREVIOUS, async |node| {
-        use_features_of_0_3_0(node).await?;
-        let enforce = "network update net0 --option weft.policy=enforce";
-        node.run_line(enforce).await?.done()?;
+        use_features_of_0_4_0(node).await?;
+        let put = "table put net0 lives key value --endpoint db --wait --min-nodes 2";
+        node.run_line(put).await?.done()?;
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of release 0.4.0"]
+async fn nodes_of_0_4_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+    mixed_cluster_works(Release("0.4.0"), use_features_of_0_4_0).await
 }
 
 #[tokio::test]
@@ -257,6 +292,13 @@ async fn before_release_nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> a
     .await
 }
 
+async fn use_features_of_0_4_0(node: &Node) -> anyhow::Result<()> {
+    use_features_of_0_3_0(node).await?;
+    let enforce = "network update net0 --option weft.policy=enforce";
+    node.run_line(enforce).await?.done()?;
+    Ok(())
+}
+
 async fn use_features_of_0_3_0(node: &Node) -> anyhow::Result<()> {
     for line in [
         "network encrypt net2",
@@ -270,6 +312,15 @@ async fn use_features_of_0_3_0(node: &Node) -> anyhow::Result<()> {
 
 /// Starts current nodes with the data of a release, and checks what all releases have. `lister` wrote `listed.json`.
 async fn open(release: Release, lister: usize) -> anyhow::Result<Cluster> {
+    open_with_setting(release, lister, "a value with spaces").await
+}
+
+/// The same, with the value that is visible in the table `settings`.
+async fn open_with_setting(
+    release: Release,
+    lister: usize,
+    setting: &str,
+) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     for at in ALL {
         cluster.add()?;
@@ -303,7 +354,7 @@ async fn open(release: Release, lister: usize) -> anyhow::Result<Cluster> {
     let settings = cluster[2].client().entries("wide", "settings").await?;
     assert_eq!(
         *settings.first().context("no entry")?.value.0,
-        *b"a value with spaces"
+        *setting.as_bytes()
     );
 
     // The Raft snapshot and the log are complete: a new address does not collide with an old one.

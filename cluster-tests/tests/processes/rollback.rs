@@ -38,6 +38,13 @@ async fn previous_release_reads_everything_that_ordinary_operation_stores() -> a
         })
         .await?;
     until_entries(&cluster, "app2", "notes", &["kept=value"]).await?;
+    until_entries(
+        &cluster,
+        "app2",
+        "lives",
+        &["timed=value", "with-web=value"],
+    )
+    .await?;
     operate(&mut cluster, 3).await?;
     cluster.end().await
 }
@@ -63,6 +70,8 @@ async fn operate(cluster: &mut Cluster, round: u8) -> anyhow::Result<()> {
         0 table put {network} notes kept value
         0 table put {network} notes removed value
         0 table rm {network} notes removed
+        0 table put {network} lives timed value --ttl 1h
+        0 table put {network} lives with-web value --endpoint web
         0 node label round={round}
         0 network create inner{round} --internal
         0 network update {network} -o mtu=1380

@@ -19,7 +19,29 @@ const ANSWER_LEN: u16 = 51;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and the program of the previous release"]
 async fn upgrade_and_rollback_lose_no_relayed_packets() -> anyhow::Result<()> {
-    let previous = Release::PREVIOUS.program()?;
+    upgrade_and_roll_back(Release::PREVIOUS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and the program of release 0.4.0"]
+async fn before_release_upgrade_from_0_4_0_loses_no_relayed_packets() -> anyhow::Result<()> {
+    upgrade_and_roll_back(Release("0.4.0")).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and the program of the previous release"]
+async fn mixed_pair_keeps_one_family_with_a_relay_in_each() -> anyhow::Result<()> {
+    upgrade_one_of_a_pair(Release::PREVIOUS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and the program of release 0.4.0"]
+async fn before_release_pair_with_0_4_0_keeps_one_family() -> anyhow::Result<()> {
+    upgrade_one_of_a_pair(Release("0.4.0")).await
+}
+
+async fn upgrade_and_roll_back(release: Release) -> anyhow::Result<()> {
+    let previous = release.program()?;
     let sites = [
         Site::Public,
         Site::with_random_ports(1),
@@ -48,10 +70,8 @@ async fn upgrade_and_rollback_lose_no_relayed_packets() -> anyhow::Result<()> {
     cluster.end().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, ip, nft and the program of the previous release"]
-async fn mixed_pair_keeps_one_family_with_a_relay_in_each() -> anyhow::Result<()> {
-    let previous = Release::PREVIOUS.program()?;
+async fn upgrade_one_of_a_pair(release: Release) -> anyhow::Result<()> {
+    let previous = release.program()?;
     let mut cluster = start_with_a_relay_in_each_family(&previous).await?;
     let second = cluster.site(SECOND_RELAY)?.public_address();
     let from_second =
