@@ -79,8 +79,9 @@ async fn empty_networks_cost_at_most_two_signature_checks_for_each_node() -> any
     cluster.end().await
 }
 
+/// The node asks further members if an answer takes more than 50 ms, so `.config/nextest.toml` runs this test alone.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
+#[ignore = "needs an otherwise idle machine"]
 async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()> {
     const NODES: usize = 20;
     const LAST: usize = NODES - 1;
@@ -96,8 +97,6 @@ async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()>
         }
     }
 
-    // With the default profile, the node would ask further members whenever this machine delays an answer by 50 ms.
-    cluster[LAST].set("WEFT_PROFILE", "wan");
     cluster[LAST].restart_with(Path::new(WEFT)).await?;
     for network in ["a", "b", "c", "d"] {
         succeed(&cluster[LAST], &format!("network inspect {network} --wait")).await?;
@@ -109,10 +108,11 @@ async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()>
     cluster.end().await
 }
 
+/// That release knows only explicit attachments.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of the previous release"]
+#[ignore = "needs the program of release 0.4.0"]
 async fn rolled_back_node_reaches_the_nodes_without_entries() -> anyhow::Result<()> {
-    let previous = Release::PREVIOUS.program()?;
+    let previous = Release("0.4.0").program()?;
     let mut cluster = Cluster::start(WEFT, 3).await?;
     create_synced_network(&cluster, "app").await?;
 
