@@ -6,8 +6,8 @@ use cluster_tests::cluster::{Cluster, Sandbox, SystemdHost, Underlay, repeat_in_
 use super::WEFT;
 
 pub(super) const INSTALL: &str = "dpkg --install /share/weft_*.deb";
-/// What the package must leave as it was.
-const STATE: &str = "ip -brief link | grep -o '^[^@ ]*'; ip rule; ip -6 rule; nft --stateless list ruleset | sort
+/// What the package must leave as it was, apart from the firewall.
+const STATE: &str = "ip -brief link | grep -o '^[^@ ]*'; ip rule; ip -6 rule
     docker network ls --format '{{.Name}} {{.Driver}}'; pgrep weft || true
     find /run /var/lib /usr/lib /etc -name '*weft*' ! -path '/var/lib/docker/*'; systemctl is-system-running";
 const START_CONTAINERS: &str =
@@ -32,7 +32,7 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
     let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
     let switch = cluster.underlay()?.switch();
     let mut host = SystemdHost::start(WEFT, "h1", switch, "192.0.2.100").await?;
-    let before = host.shell(STATE, &[]).await?;
+    let before = state(&host).await?;
 
     install_beside_an_older_program(&host).await?;
     start_without_a_cluster(&host).await?;
@@ -63,7 +63,7 @@ async fn package_is_installed_upgraded_and_purged_without_harm_to_the_host() -> 
 
     host.shell("docker rm --force web other job", &[]).await?;
     purge_while_docker_is_stopped(&host).await?;
-    let after = host.shell(STATE, &[]).await?;
+    let after = state(&host).await?;
     let states = [("BEFORE", &*before), ("AFTER", &*after)];
     host.shell(r#"diff <(echo "$BEFORE") <(echo "$AFTER")"#, &states)
         .await?;
@@ -79,6 +79,56 @@ async fn before_release_package_does_no_harm_with_the_kernel_of_debian() -> anyh
     repeat_in_guest("package_is_installed_upgraded_and_purged")
         .await
         .map(drop)
+}
+
+#[test]
+fn comparison_of_firewalls_ignores_only_the_order_of_chains_and_tables() {
+    let chain = |name: &str, rules: &str| format!("\tchain {name} {{\n{rules}\t}}\n");
+    let table = |name: &str, chains: &[&str]| format!("table {name} {{\n{}}}\n", chains.join("\n"));
+    let first = chain("a", "\t\taccept\n\t\tdrop\n");
+    let second = chain("b", "\t\treturn\n");
+    let nat = table("ip nat", &[&second]);
+    let filter = |chains: &[&str]| ordered_rules(&(table("ip filter", chains) + &nat));
+    let original = filter(&[&first, &second]);
+
+    let reordered = nat.clone() + &table("ip filter", &[&second, &first]);
+    let swapped = chain("a", "\t\tdrop\n\t\taccept\n");
+    let moved = [
+        chain("a", "\t\taccept\n"),
+        chain("b", "\t\tdrop\n\t\treturn\n"),
+    ];
+
+    assert_eq!(ordered_rules(&reordered), original);
+    assert_ne!(filter(&[&swapped, &second]), original);
+    assert_ne!(filter(&[&moved[0], &moved[1]]), original);
+}
+
+async fn state(host: &SystemdHost) -> anyhow::Result<String> {
+    let ruleset = host.shell("nft --stateless list ruleset", &[]).await?;
+    Ok(ordered_rules(&ruleset) + &host.shell(STATE, &[]).await?)
+}
+
+/// Returns each line of a rule set with its table and chain. The rules of a chain keep their order. Tables and chains are sorted,
+/// because Docker creates them in another order after a restart.
+fn ordered_rules(ruleset: &str) -> String {
+    let (mut table, mut chain) = ("", "");
+    let mut lines = Vec::new();
+    for line in ruleset
+        .lines()
+        .filter(|line| !["", "}"].contains(&line.trim()))
+    {
+        if !line.starts_with('\t') {
+            (table, chain) = (line, "");
+        } else if !line.starts_with("\t\t") {
+            chain = line.trim();
+        }
+        lines.push((table, chain, line.trim()));
+    }
+    lines.sort_by_key(|&(table, chain, _)| (table, chain));
+    let lines = lines.iter();
+    lines
+        .map(|(table, chain, line)| format!("{table} {chain} {line}\n"))
+        .collect()
 }
 
 async fn install_beside_an_older_program(host: &SystemdHost) -> anyhow::Result<()> {
