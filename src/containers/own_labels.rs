@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use weft_controller::IgnoredInput;
 use weft_core::{
-    keys::{KeyError, is_of_runtime, is_of_weft, unused_label},
+    keys::{KeyError, is_of_runtime, is_of_weft, needs_network, unused_label},
     model::ContainerLabels,
     services::{discovery::EXPOSED_PORT, labels::NETWORK},
 };
@@ -93,9 +93,9 @@ impl OwnLabels {
         self.keys.as_ref()
     }
 
-    /// Returns the first of the `weft.*` keys that the user has set.
-    pub(super) fn first_of_weft(&self) -> Option<&String> {
-        self.keys.iter().flatten().find(|key| is_of_weft(key))
+    /// Returns the first key that the user has set, and that has no effect outside the networks of Weft.
+    pub(super) fn first_for_network(&self) -> Option<&String> {
+        self.keys.iter().flatten().find(|key| needs_network(key))
     }
 
     /// Returns the value of a label that counts.

@@ -115,6 +115,12 @@ async fn keys_that_reach_no_feature_are_reported() -> anyhow::Result<()> {
     run(host, "--name inside --network name=app,driver-opt=weft.allow=web --label weft.pending --label weft.network=other").await?;
     docker(host, &format!("{CREATE} --ipam-opt weft.network=app --opt weft.network=app --opt weft.hosts=all second")).await?;
     run(host, "--name renamed --network second").await?;
+    run(host, "--name node --label weft.compose-node").await?;
+    run(
+        host,
+        "--name member --network app --label weft.compose-node",
+    )
+    .await?;
     run(host, "--name late --network none --label weft.sticky=true").await?;
 
     for part in [
@@ -140,7 +146,12 @@ async fn keys_that_reach_no_feature_are_reported() -> anyhow::Result<()> {
         .done()?;
     until("the corrected keys have no warning", async || {
         let status = host.weft(&["status"]).await?.stdout;
-        let parts = ["no network of Weft", "weft.network", "weft.hosts"];
+        let parts = [
+            "no network of Weft",
+            "weft.network",
+            "weft.hosts",
+            "weft.compose-node",
+        ];
         Ok(Observation::when(
             !parts.iter().any(|part| status.contains(part)),
             || status,

@@ -69,6 +69,11 @@ pub fn is_of_weft(key: &str) -> bool {
     beginning.is_some_and(|beginning| beginning.eq_ignore_ascii_case(PREFIX))
 }
 
+/// Returns whether a label is for Weft, and has an effect only while its container is in a network of Weft.
+pub fn needs_network(key: &str) -> bool {
+    is_of_weft(key) && key != COMPOSE_NODE
+}
+
 /// Checks that a label or an option can have an effect in its place. Accepts the keys of other programs.
 pub fn check(place: KeyPlace, key: &str, value: &str) -> Result<(), KeyError> {
     if !is_of_weft(key) {

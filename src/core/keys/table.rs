@@ -43,6 +43,8 @@ keys! {
             "false excludes the container from the probes of the [diagnosis](../guides/troubleshooting.md#probes)";
         REPLICAS = "weft.replicas" in ContainerLabel: is_boolean, "true or false",
             "true suppresses the warning that a container with a volume [runs on several hosts](../guides/docker.md#one-project-on-several-hosts)";
+        COMPOSE_NODE = "weft.compose-node" in ContainerLabel: by_feature, "any",
+            "marks a node of the [Compose cluster](../guides/experiments.md), in which `weft chaos --compose` may cause faults; the key must be in lower case";
         ALLOW = "weft.allow" in ContainerLabel, NetworkOption: by_feature, "`web:5432,host`",
             "the permitted clients in a [policy](../guides/policy.md)";
         POLICY = "weft.policy" in NetworkOption: by_feature, "open, audit or enforce",

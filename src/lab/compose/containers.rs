@@ -4,13 +4,17 @@ use std::{collections::BTreeSet, net::Ipv4Addr, process::Stdio, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use tokio::{process::Command, time::timeout};
+use weft_core::keys::COMPOSE_NODE;
 
 /// Time limit of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
-/// Selects the containers that have the label of `docker-compose.yml`.
-pub(super) const FILTER: &str = "--filter=label=weft.compose-node";
 /// The fields of [`NodeContainer`].
 const FORMAT: &str = r#"--format={{.Id}} {{index .Config.Labels "com.docker.compose.project"}} {{index .Config.Labels "com.docker.compose.service"}} {{index .Config.Labels "com.docker.compose.container-number"}} {{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}"#;
+
+/// Returns the option that selects the containers with the label of `docker-compose.yml`.
+pub(super) fn node_filter() -> String {
+    format!("--filter=label={COMPOSE_NODE}")
+}
 
 /// A running container with a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +35,7 @@ impl NodeContainer {
             Some(project) => format!("--filter=label=com.docker.compose.project={project}"),
             None => "--filter=label=com.docker.compose.project".to_owned(),
         };
-        let ids = docker(&["ps", "--quiet", FILTER, &of_project]).await?;
+        let ids = docker(&["ps", "--quiet", &node_filter(), &of_project]).await?;
         let ids: Vec<&str> = ids.lines().collect();
         if ids.is_empty() {
             let named = project.map(|name| format!(" in project {name}"));

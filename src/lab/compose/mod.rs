@@ -46,7 +46,7 @@ pub async fn down(tag: &str) -> anyhow::Result<usize> {
     let count = project.containers().await?.len();
     if count == 0 {
         let format = r#"--format={{.Label "com.docker.compose.project"}}"#;
-        let others = docker(&["ps", "--all", containers::FILTER, format]).await?;
+        let others = docker(&["ps", "--all", &containers::node_filter(), format]).await?;
         if let Some(other) = others
             .lines()
             .find(|name| !name.is_empty())

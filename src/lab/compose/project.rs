@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::Command;
+use weft_core::keys::COMPOSE_NODE;
 
 use super::{FIXED_NODES, containers};
 use crate::local::settings::NodeSettings;
@@ -30,8 +31,8 @@ impl ComposeProject {
         let mut project = Self::find(image).await?;
         let services = project.read(&["config", "--services"]).await;
         // A file that the user has changed is not replaced silently.
-        let is_ours = fs::read_to_string("docker-compose.yml")
-            .is_ok_and(|text| text.contains("weft.compose-node"));
+        let is_ours =
+            fs::read_to_string("docker-compose.yml").is_ok_and(|text| text.contains(COMPOSE_NODE));
         match services {
             Ok(services)
                 if services.lines().any(|name| name == "node1") && project.has_label().await? =>
@@ -118,7 +119,7 @@ impl ComposeProject {
 
     /// Returns whether the services have the label of Weft's file. Another project may have a service `node1`, too.
     async fn has_label(&self) -> anyhow::Result<bool> {
-        Ok(self.read(&["config"]).await?.contains("weft.compose-node"))
+        Ok(self.read(&["config"]).await?.contains(COMPOSE_NODE))
     }
 
     fn use_own_file(&mut self, name: &str) -> anyhow::Result<()> {

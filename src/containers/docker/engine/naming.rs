@@ -51,7 +51,7 @@ impl EngineFollower {
             if is_shared
                 || is_new_network
                 || self.uplinks.contains(container)
-                || self.has_weft_labels(container)
+                || self.has_network_labels(container)
             {
                 self.containers.inspect(&self.client, container);
             }

@@ -1,10 +1,10 @@
-//! Finds the running containers that have `weft.*` labels, and are in no network of Weft.
+//! Finds the running containers that have labels for a network of Weft, and are in no such network.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, de::IgnoredAny};
 use weft_api::null_as_default;
-use weft_core::{keys::is_of_weft, model::printable};
+use weft_core::{keys::needs_network, model::printable};
 
 use super::{follow::EngineFollower, listing::EngineContainer};
 
@@ -36,7 +36,7 @@ impl EngineFollower {
             Ok(listed) => {
                 self.has_listed_labels = true;
                 for container in listed {
-                    if container.labels.keys().any(|key| is_of_weft(key))
+                    if container.labels.keys().any(|key| needs_network(key))
                         && self.containers.endpoints(&container.id).is_empty()
                     {
                         self.containers.inspect_if_new(&self.client, &container.id);
@@ -47,9 +47,9 @@ impl EngineFollower {
         }
     }
 
-    pub(super) fn has_weft_labels(&self, id: &str) -> bool {
+    pub(super) fn has_network_labels(&self, id: &str) -> bool {
         let container = self.containers.get(id);
-        container.is_some_and(|container| container.own_labels.first_of_weft().is_some())
+        container.is_some_and(|container| container.own_labels.first_for_network().is_some())
     }
 
     /// Compares all known containers.
@@ -73,7 +73,7 @@ impl EngineFollower {
         self.outside_containers().filter_map(|(_, container)| {
             Some(format!(
                 "the label {} of container {} has no effect, because the container is in no network of Weft: connect it to one, or remove the label",
-                printable(container.own_labels.first_of_weft()?),
+                printable(container.own_labels.first_for_network()?),
                 container.name()
             ))
         })
@@ -95,7 +95,7 @@ impl EngineFollower {
                 .is_some_and(|network| network.driver != self.driver)
         };
         let container = self.containers.get(id);
-        self.has_weft_labels(id)
+        self.has_network_labels(id)
             && container.is_some_and(|container| {
                 container.is_running() && container.network_ids().all(is_other)
             })
