@@ -25,6 +25,10 @@ use crate::{
 const RETURNING_OWNERS: &str = "\
     [[fault]]\ntype = 'kill'\nnodes = [3, 4, 5]\nfor = '10s'\n\
     [[fault]]\ntype = 'partition'\nnodes = 5\noverlap-after = '9s'\nfor = '5s'";
+/// Node 3 starts while all its packets are lost.
+const ISOLATED_START: &str = "\
+    [[fault]]\ntype = 'kill'\nnodes = 3\nfor = '2s'\n\
+    [[fault]]\ntype = 'loss'\nloss = '100%'\nnodes = 3\noverlap-after = '1s'\nfor = '8s'";
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
@@ -93,6 +97,40 @@ async fn release_without_the_guarantees_of_tables_violates_their_checks() -> any
     for check in ["last_write_wins", "complete_reads", "complete_watches"] {
         assert!(failed.contains(check), "{check}: {}", report["violations"]);
     }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn first_reads_are_complete_under_packet_loss() -> anyhow::Result<()> {
+    let lossy_start = ISOLATED_START.replace("100%", "30%");
+    let place = with_scenario(&format!("{ISOLATED_START}\n{lossy_start}"))?;
+
+    let ran = run(chaos(&place, "--nodes 3 --seed 1 --scenario s.toml")).await?;
+
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    assert_eq!(report["violations"], Value::Array(Vec::new()));
+    assert_eq!(report["judged"]["reads_after_start"], 2);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces and the program of release 0.5.0"]
+async fn release_that_denies_entries_after_three_seconds_violates_complete_reads()
+-> anyhow::Result<()> {
+    let place = with_scenario(ISOLATED_START)?;
+    let program = Release("0.5.0").program()?;
+    let line = format!("--nodes 3 --seed 1 --scenario s.toml --program {program}");
+
+    let ran = run(chaos(&place, &line)).await?;
+
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    let failed = failed_checks(&report);
+    assert!(
+        failed.contains("complete_reads"),
+        "{}",
+        report["violations"]
+    );
     Ok(())
 }
 

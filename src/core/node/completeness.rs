@@ -11,6 +11,8 @@ use crate::{
 
 /// For this long after the start, the member list from disk may be outdated.
 const LIST_UPDATED_WITHIN: Duration = Duration::from_secs(6);
+/// A node that reaches no peer serves its own entries this long after its start. `docs/reference/tables.md` promises that time.
+const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Returns whether this node has the entries of a network that it can get: it has synced, or no peer is reachable.
@@ -22,15 +24,18 @@ impl Node {
         if self.awaits_returned_peer(network) || self.awaits_returned_peer(NetworkId::CLUSTER) {
             return false;
         }
-        if is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true) {
+        let is_synced = is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true);
+        if now < self.started + ISOLATED_AFTER && self.awaits_first_peer(network, is_synced) {
+            return false;
+        }
+        if is_synced {
             return now >= self.started + LIST_UPDATED_WITHIN || !self.hides_unchecked_owner();
         }
         if now < self.started + ACCEPT_UNSYNCED_AFTER {
             // A member that was down may answer, and Raft may still deliver the cluster log.
             return network != NetworkId::CLUSTER && self.is_only_member();
         }
-        // In a large cluster, it takes long to declare each silent member down.
-        self.opener.opened() == 0 || self.membership.alive().next().is_none()
+        self.reaches_no_peer()
     }
 
     /// Returns whether a network has been incomplete for at least `limit`.
@@ -63,6 +68,19 @@ impl Node {
     /// Returns whether this node was alone during its initial sync, and has not synced with the peers that have returned since.
     fn awaits_returned_peer(&self, network: NetworkId) -> bool {
         self.synced_alone.contains(&network) && !self.netdb.is_compared(network)
+    }
+
+    /// Returns whether this node has other members, but reaches none, and has synced a network with none.
+    fn awaits_first_peer(&self, network: NetworkId, is_synced: bool) -> bool {
+        let has_peer_copy = is_synced
+            && !self.synced_alone.contains(&network)
+            && !self.synced_alone.contains(&NetworkId::CLUSTER);
+        !has_peer_copy && self.reaches_no_peer() && !self.is_only_member()
+    }
+
+    fn reaches_no_peer(&self) -> bool {
+        // In a large cluster, it takes long to declare each silent member down.
+        self.opener.opened() == 0 || self.membership.alive().next().is_none()
     }
 
     fn is_only_member(&self) -> bool {

@@ -3,18 +3,24 @@
 //! Each node owns one entry, which all nodes have listed before the round, and which no client deletes.
 //!
 //! The entry of another node is not judged if its owner was stopped, disconnected or regarded as down in the round. Until a restarted
-//! node first shows the entry, its reads are also not judged with NAT, with packet faults, or after `ACCEPT_UNSYNCED_AFTER`.
+//! node first shows the entry, its reads are also not judged with NAT, after any partition, or after [`ISOLATED_AFTER_MS`].
+//!
+//! A node that reaches no peer regards all owners as down. So a second rule applies to the first list after a start, under all faults
+//! of links: within that time, it must have the entry of some other node, unless another node was stopped in the round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
-use weft_core::netdb::ACCEPT_UNSYNCED_AFTER;
 
 use super::JudgedCases;
 use crate::{
     chaos::report::{FaultReport, NodeReport, seconds},
     faults::FaultKind,
 };
+
+/// After this time, a node that reaches no peer may serve only its own entries. The figure is that of the manual, not a constant of
+/// the node, so that the check detects a node that waits less.
+const ISOLATED_AFTER_MS: u64 = 5_000;
 
 /// A get or a list that has returned entries or "not found".
 #[derive(Clone, Debug)]
@@ -47,11 +53,33 @@ pub(super) fn check(
     // For a node, its start and an owner: when the node first showed the entry.
     let mut shown = BTreeMap::new();
     let mut judged_starts = BTreeSet::new();
+    // The nodes and their starts that have shown the entry of another node.
+    let mut connected_starts = BTreeSet::new();
     for read in reads {
         let start = disturbances.last_start(read);
         // Otherwise the former process may have responded.
         let is_after_start = start.is_some_and(|start_ms| start_ms < read.called_ms);
         let mut is_judged = false;
+        let is_list = read.found.len() == nodes.len();
+        if is_list
+            && !connected_starts.contains(&(read.node, start))
+            && let Some(start_ms) = start
+            && is_after_start
+            && disturbances.requires_a_peer(read, start_ms)
+        {
+            is_judged = true;
+            ensure!(
+                read.has_entry_of_peer(),
+                "at {}, {} denied the entries of all other nodes with {}, only {} after its start",
+                seconds(read.answered_ms),
+                nodes[read.node].name,
+                read.response,
+                seconds(read.answered_ms - start_ms)
+            );
+        }
+        if is_after_start && read.has_entry_of_peer() {
+            connected_starts.insert((read.node, start));
+        }
         for &(owner, is_found) in &read.found {
             let place = (read.node, start, owner);
             let was_shown = shown
@@ -81,16 +109,24 @@ pub(super) fn check(
     Ok(())
 }
 
+impl RecordedRead {
+    fn has_entry_of_peer(&self) -> bool {
+        let mut found = self.found.iter();
+        found.any(|&(owner, is_found)| is_found && owner != self.node)
+    }
+
+    fn is_early(&self, start_ms: u64) -> bool {
+        self.answered_ms - start_ms < ISOLATED_AFTER_MS
+    }
+}
+
 impl Disturbances<'_> {
     /// Returns whether a read must have the entry of an owner. `start` is that of the reading node, unless it has shown the
     /// entry since.
     fn requires(&self, read: &RecordedRead, owner: usize, start: Option<u64>) -> bool {
-        let begun = || {
-            self.faults
-                .iter()
-                .filter(|fault| fault.start_ms <= read.answered_ms)
-        };
-        let mut of_owner = begun().filter(|fault| fault.nodes.contains(&owner));
+        let mut of_owner = self
+            .begun(read)
+            .filter(|fault| fault.nodes.contains(&owner));
         if owner == read.node {
             return !of_owner.any(|fault| fault.kind == FaultKind::LoseDisk);
         }
@@ -99,11 +135,23 @@ impl Disturbances<'_> {
         }
         let is_cut = |fault: &FaultReport| fault.kind.cuts(&fault.nodes, read.node, owner);
         let Some(start_ms) = start else {
-            return !begun().any(is_cut);
+            return !self.begun(read).any(is_cut);
         };
         // Later, a node on a slow machine may have concluded that it has no reachable peer.
-        let is_early = u128::from(read.answered_ms - start_ms) < ACCEPT_UNSYNCED_AFTER.as_millis();
-        is_early && !self.has_nat && !begun().any(|fault| fault.kind.is_of_links())
+        read.is_early(start_ms) && !self.has_nat && !self.begun(read).any(cuts_any_link)
+    }
+
+    /// Returns whether the first list of a node that has started must have the entry of some other node.
+    fn requires_a_peer(&self, read: &RecordedRead, start_ms: u64) -> bool {
+        let stops_peer =
+            |fault: &FaultReport| fault.kind.stops_nodes() && fault.nodes != [read.node];
+        read.is_early(start_ms) && !self.begun(read).any(stops_peer)
+    }
+
+    /// Returns the faults that have begun before the response to a read.
+    fn begun(&self, read: &RecordedRead) -> impl Iterator<Item = &FaultReport> {
+        let faults = self.faults.iter();
+        faults.filter(|fault| fault.start_ms <= read.answered_ms)
     }
 
     /// Returns the earliest time at which the last process of the reading node can have started, if that was in this round.
@@ -114,6 +162,11 @@ impl Disturbances<'_> {
             .filter(|end_ms| *end_ms <= read.answered_ms)
             .max()
     }
+}
+
+/// A node that starts may sync with a peer that such a fault has cut off from the owner.
+fn cuts_any_link(fault: &FaultReport) -> bool {
+    matches!(fault.kind, FaultKind::Partition { .. } | FaultKind::Link)
 }
 
 #[cfg(test)]
@@ -145,12 +198,46 @@ mod tests {
 
         assert_eq!(judge(&denial, &[restart()], &[0]), None);
         assert_eq!(judge(&denial, &[restart()], &[1]), Some((0, 0)));
-        for kind in [FaultKind::Pause, FaultKind::Loss { permille: 400 }] {
-            assert_eq!(
-                judge(&denial, &[restart(), fault(kind, &[1])], &[]),
-                Some((0, 0))
-            );
+        for other in [
+            fault(FaultKind::Pause, &[1]),
+            fault(FaultKind::Link, &[1, 2]),
+        ] {
+            assert_eq!(judge(&denial, &[restart(), other], &[]), Some((0, 0)));
         }
+    }
+
+    #[test]
+    fn packet_loss_explains_no_denial_in_the_first_five_seconds() {
+        let loss = fault(FaultKind::Loss { permille: 400 }, &[0]);
+        let faults = [fault(FaultKind::Restart, &[0]), loss];
+
+        assert_eq!(judge(&[read(9_900, 1, false)], &faults, &[]), None);
+        assert_eq!(judge(&[read(10_000, 1, false)], &faults, &[]), Some((0, 0)));
+    }
+
+    #[test]
+    fn first_list_needs_a_peer_although_the_node_regards_all_as_down() {
+        let loss = fault(FaultKind::Loss { permille: 1_000 }, &[0]);
+        let mut faults = vec![fault(FaultKind::Kill, &[0]), loss];
+        let all = Vec::from_iter(0..nodes().len());
+        let list = |called_ms, owners| RecordedRead {
+            found: Vec::from_iter(all.iter().map(|&owner| (owner, owner < owners))),
+            ..read(called_ms, 0, true)
+        };
+
+        assert_eq!(judge(&[list(9_900, 1)], &faults, &all), None);
+        assert!(judge(&[list(10_000, 1)], &faults, &all).is_some());
+        assert!(judge(&[list(5_500, 2), list(9_900, 1)], &faults, &all).is_some());
+        faults.push(fault(FaultKind::Kill, &[1]));
+        assert!(judge(&[list(9_900, 1)], &faults, &all).is_some());
+    }
+
+    #[test]
+    fn limit_is_that_of_the_manual() {
+        let manual = include_str!("../../../../docs/reference/tables.md");
+        let seconds = ISOLATED_AFTER_MS as f64 / 1e3;
+
+        assert!(manual.contains(&format!("reaches no peer within {seconds} s of its start")));
     }
 
     #[test]
