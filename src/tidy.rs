@@ -7,6 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use weft_core::keys::{self, KeyPlace};
+
 /// The modules of `core`, in order. A module uses only modules before it, so there are no cycles.
 const CORE_MODULES: &str = "keys model wire membership netdb watch ipam prevote overlay paths tables stale services policy diagnosis allocator node";
 /// The same for the controller. Only the modules after `Controller` use that type.
@@ -46,12 +48,52 @@ fn labels_and_options_are_declared_in_one_table() {
     files.retain(|path| {
         !path.starts_with(root().join("src/core/keys")) && !path.ends_with("store/file.rs")
     });
-    files.retain(|path| fs::read_to_string(path).unwrap().contains("&str = \"weft."));
+    files.retain(|path| {
+        let text = fs::read_to_string(path).unwrap();
+        let declares = ["&str = \"", "label="].map(|before| format!("{before}weft."));
+        declares.iter().any(|start| text.contains(start))
+    });
     assert_eq!(
         files,
         Vec::<PathBuf>::new(),
         "declare the key in src/core/keys"
     );
+}
+
+#[test]
+fn labels_of_the_compose_cluster_cause_no_warning() {
+    let file = include_str!("../docker-compose.yml");
+    let lists = file
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("labels: ["));
+    let labels = Vec::from_iter(lists.flat_map(|list| list.trim_end_matches(']').split(", ")));
+
+    assert!(labels.contains(&keys::COMPOSE_NODE));
+    for label in labels {
+        assert_eq!(keys::check(KeyPlace::ContainerLabel, label, ""), Ok(()));
+        assert!(!keys::needs_network(label), "{label}");
+    }
+}
+
+#[test]
+fn each_deliberate_defect_is_activated_by_a_test() {
+    let read = |folder| String::from_iter(rust_files(folder).iter().flat_map(fs::read_to_string));
+    let tests = read("cluster-tests/tests") + &read("cluster-tests/simulation/tests");
+    let (_, variants) = include_str!("core/model/mutation.rs")
+        .split_once("pub enum Mutation {")
+        .unwrap();
+    let variants = variants.split('}').next().unwrap().lines().map(str::trim);
+    let mutations = variants.filter(|line| !line.is_empty() && !line.starts_with("///"));
+    let mut defects =
+        Vec::from_iter(mutations.map(|line| format!("Mutation::{}", line.trim_end_matches(','))));
+    let sources = read("src");
+    let listed = sources.split("is_active(\"").skip(1);
+    defects.extend(listed.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
+    assert!(defects.len() > 20, "{defects:?}");
+
+    defects.retain(|defect| !tests.contains(defect));
+
+    assert_eq!(defects, [""; 0]);
 }
 
 #[test]

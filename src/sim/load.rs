@@ -111,7 +111,7 @@ impl LoadSimulation {
             settings: self.settings.clone(),
             ..SyncedCluster::new(self.nodes, NETWORK)
         };
-        let mut world = settled.world(self.seed, ArrivalObserver::default());
+        let mut world = settled.world_with_listed_networks(self.seed, ArrivalObserver::default());
         world.links.loss = self.loss;
         world.links.delay = self.delay.clone();
         world

@@ -135,7 +135,13 @@ impl<O: Observer> Simulation<O> {
             }
             let now = self.now_at(at);
             let mut node = self.create_node(at, boot);
-            node.attach(now, network).expect("a new node can attach");
+            let attached = self.attach_function(at)(&mut node, now, network);
+            attached.expect("a new node can attach");
+            if self.carries_listed(at) {
+                // This publishes the statement on which implicit attachments rest.
+                node.ready(now)
+                    .expect("a new node can announce that it is ready");
+            }
             if at == 0 {
                 let others = 1..self.machines.len();
                 node.apply_members(now, others.map(|at| self.member(at)).collect());

@@ -39,7 +39,8 @@ pub struct Chaos {
     pub schedule: Schedule,
     /// The routers and missing links, if the nodes may use tunnels.
     pub topology: Option<NatTopology>,
-    /// Whether nodes attach implicitly.
+    /// Whether nodes attach implicitly, as daemons do. Each node then attaches to all networks, some only in the recovery phase, and
+    /// none detaches.
     pub lists_networks: bool,
 }
 
@@ -109,7 +110,7 @@ impl Chaos {
             schedule: schedule::draw(seed, size, &faults),
             faults,
             topology: None,
-            lists_networks: false,
+            lists_networks: true,
         }
     }
 
@@ -121,10 +122,9 @@ impl Chaos {
         self
     }
 
-    /// Returns the same run with listed networks. Each node attaches to all of them, some only in the recovery phase, and none detaches.
-    pub fn with_listed_networks(mut self) -> Self {
-        (self.schedule).retain(|(_, action)| !matches!(action, Action::Detach(..)));
-        self.lists_networks = true;
+    /// Returns the same run with networks that are not in the cluster log. Each node attaches and detaches on its own.
+    pub fn with_explicit_attachments(mut self) -> Self {
+        self.lists_networks = false;
         self
     }
 
@@ -162,7 +162,11 @@ impl Chaos {
             left: BTreeSet::new(),
             seen: EventCounts::default(),
         };
-        for (turn, (at, action)) in self.schedule.iter().enumerate() {
+        let mut actions = Vec::from_iter(&self.schedule);
+        if self.lists_networks {
+            actions.retain(|(_, action)| !matches!(action, Action::Detach(..)));
+        }
+        for (turn, (at, action)) in actions.into_iter().enumerate() {
             let wait = at.saturating_sub(run.world.now().since_start());
             run.world.run_for(wait);
             run.check(turn % self.size.machines)?;

@@ -25,5 +25,18 @@ pub use fault::{Fault, Faults};
 pub use schedule::{Action, Schedule};
 pub use weft_sim::{Links, SimulationCounters, Trace, link, trace, world};
 
+use weft_core::model::NetworkId;
+use weft_sim::{Observer, SyncedCluster};
+
 /// A simulated cluster with checkers.
 pub type Simulation = weft_sim::Simulation<Checkers>;
+
+/// Creates a synchronised cluster without entries, whose nodes attach implicitly, as daemons do.
+pub fn settled<O: Observer>(
+    seed: u64,
+    machines: usize,
+    network: NetworkId,
+    observer: O,
+) -> weft_sim::Simulation<O> {
+    SyncedCluster::new(machines, network).world_with_listed_networks(seed, observer)
+}

@@ -1,8 +1,8 @@
 //! Mutations: deliberate defects, which prove that the simulator's checkers detect them.
 //!
 //! Some are not defects, but switch off an optimisation: `SkipSuspectNotification`, `SkipUpdatePush`, `SkipListRepair`,
-//! `SkipListRequest`, `IgnoreOwnPartition`, `IgnoreStalls` and `KeepSilentNeighbours`. No property fails without it, so no checker
-//! can detect that; `tables --without` measures its effect.
+//! `SkipListRequest`, `IgnoreOwnPartition`, `IgnoreStalls` and `KeepSilentNeighbours`. The cluster still converges, so the module
+//! `extensions` of the simulator's tests has a check for each.
 //!
 //! Debug builds and builds with the feature `mutations` contain them. In other builds the checks are compiled to `false`.
 

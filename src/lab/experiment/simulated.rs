@@ -188,7 +188,7 @@ impl<'a> SimulatedCell<'a> {
             settings: settings(cell),
             ..SyncedCluster::new(cell.nodes, NETWORK)
         };
-        let mut world = cluster.world(seed, FirstSightings::default());
+        let mut world = cluster.world_with_listed_networks(seed, FirstSightings::default());
         world.set_direct_up_to(cell.settings.gossip.direct_up_to());
         if !cell.nat.is_empty() {
             put_behind_nat(&mut world, cell)?;

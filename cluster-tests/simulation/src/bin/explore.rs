@@ -46,9 +46,9 @@ struct Args {
     /// Put the machines into a random topology with NAT and missing links
     #[arg(long)]
     nat: bool,
-    /// Let the nodes attach to networks implicitly, as daemons do
+    /// Let each node attach to networks and detach on its own, instead of implicitly as daemons do
     #[arg(long)]
-    listed: bool,
+    explicit: bool,
     /// Maximum number of runs to shorten a failing schedule; 0 does not shorten it
     #[arg(long, default_value_t = 400)]
     shrink: usize,
@@ -62,8 +62,8 @@ impl Args {
         let mut size = Chaos::new(seed).size;
         size.machines = self.machines.map_or(size.machines, usize::from);
         let mut chaos = Chaos::sized(seed, size);
-        if self.listed {
-            chaos = chaos.with_listed_networks();
+        if self.explicit {
+            chaos = chaos.with_explicit_attachments();
         }
         if self.nat { chaos.with_nat() } else { chaos }
     }

@@ -202,7 +202,13 @@ impl Cell {
             settings: self.settings(),
             ..SyncedCluster::new(self.nodes, NETWORK)
         };
-        let mut world = settled.world(seed, ArrivalObserver::default());
+        let observer = ArrivalObserver::default();
+        // In these measures, single nodes leave the network, which needs explicit attachments.
+        let mut world = if matches!(self.measure, Measure::Change | Measure::Churn) {
+            settled.world(seed, observer)
+        } else {
+            settled.world_with_listed_networks(seed, observer)
+        };
         world.links.loss = self.loss_pct / 100.0;
         world
     }

@@ -26,6 +26,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
         ArrivalObserver::default(),
         cell.settings(),
     );
+    world.list_networks();
     world.links.loss = cell.loss_pct / 100.0;
     world.start(0);
     world.run_for(Duration::from_secs(1));

@@ -14,7 +14,7 @@ const ARRIVES_WITHIN: Duration = Duration::from_millis(100);
 #[test]
 fn node_with_closed_udp_port_receives_changes_over_tcp() {
     for nodes in [2, 5] {
-        let mut world = Simulation::settled(3, nodes, NETWORK, ArrivalObserver::default());
+        let mut world = simulation::settled(3, nodes, NETWORK, ArrivalObserver::default());
         for other in 1..nodes {
             world.links.cut_datagrams(other, 0);
         }
@@ -38,7 +38,7 @@ fn node_with_closed_udp_port_receives_changes_over_tcp() {
 
 #[test]
 fn datagrams_use_udp_again_after_the_port_was_opened() {
-    let mut world = Simulation::settled(4, 3, NETWORK, ArrivalObserver::default());
+    let mut world = simulation::settled(4, 3, NETWORK, ArrivalObserver::default());
     world.links.cut_datagrams(1, 2);
     world.links.cut_datagrams(2, 1);
     world.run_for(DETECTED_WITHIN);
@@ -58,7 +58,7 @@ fn datagrams_use_udp_again_after_the_port_was_opened() {
 #[test]
 fn node_with_closed_udp_port_returns_after_a_partition() {
     let nodes = 5;
-    let mut world = Simulation::settled(5, nodes, NETWORK, ArrivalObserver::default());
+    let mut world = simulation::settled(5, nodes, NETWORK, ArrivalObserver::default());
     world.links.partition(&[0].into(), nodes);
     world.run_for(DETECTED_WITHIN);
     assert!((1..nodes).all(|node| !is_alive(&world, node, 0)));

@@ -250,7 +250,7 @@ fn cluster(seed: u64) -> World {
         entries: NODES,
         ..SyncedCluster::new(NODES, NETWORK)
     };
-    let mut world = cluster.world(seed, ArrivalObserver::default());
+    let mut world = cluster.world_with_listed_networks(seed, ArrivalObserver::default());
     world.run_for(secs(12));
     world
 }

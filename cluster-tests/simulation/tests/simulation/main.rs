@@ -5,6 +5,11 @@ mod addresses;
 mod closed_udp;
 #[cfg(test)]
 mod costs;
+#[cfg(test)]
+#[cfg(any(debug_assertions, feature = "mutations"))]
+mod extensions;
+#[cfg(test)]
+mod first_reads;
 mod loads;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod mutations;
@@ -27,7 +32,7 @@ use simulation::{Chaos, EventCounts, Report, SimulationCounters, schedule::Size}
 use weft_core::model::{Key, NetworkId, TableName, Value};
 use weft_sim::{NoObserver, Simulation, SimulationSettings, world::machine_of};
 
-/// Seeds that failed in the past, kept as regression tests.
+/// Seeds that failed in the past with explicit attachments, kept as regression tests.
 const KEPT: &[u64] = &[
     22, 37, 67, 82, 125, 142, 148, 214, 305, 1005, 1300, 3310, 3464, 4474, 8662, 9721, 9755, 15922,
     3497, 3605, 16257, 18070, 21856, 68982, 274, 55041, 100592, 102802, 13440, 850, 48292,
@@ -35,22 +40,30 @@ const KEPT: &[u64] = &[
 
 #[test]
 fn nodes_converge_after_chaos() {
-    (0..5).map(run_chaos).for_each(drop);
+    (0..5).map(Chaos::new).map(run_chaos).for_each(drop);
 }
 
 #[test]
-fn nodes_with_implicit_attachments_converge_after_chaos() {
-    for seed in 0..12 {
-        if let Err(violation) = Chaos::new(seed).with_listed_networks().run() {
-            panic!("seed {seed}: {violation}");
-        }
-    }
+fn nodes_with_explicit_attachments_converge_after_chaos() {
+    (0..2).map(explicit).map(run_chaos).for_each(drop);
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn nodes_converge_after_chaos_and_all_faults_occur() {
-    let reports: Vec<Report> = KEPT.iter().copied().chain(0..50).map(run_chaos).collect();
+    sweep(Chaos::new);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn nodes_with_explicit_attachments_converge_after_chaos_and_all_faults_occur() {
+    sweep(explicit);
+}
+
+/// Runs all seeds, and asserts that each kind of fault and event has occurred.
+fn sweep(chaos: fn(u64) -> Chaos) {
+    let seeds = KEPT.iter().copied().chain(0..50);
+    let reports: Vec<Report> = seeds.map(chaos).map(run_chaos).collect();
 
     let total = |count: fn(&SimulationCounters) -> u64| {
         reports.iter().map(|r| count(&r.counts)).sum::<u64>()
@@ -130,7 +143,7 @@ fn different_seeds_give_different_traces() {
 #[test]
 fn one_change_reaches_25_nodes_within_15_ms() {
     let network = NetworkId(1);
-    let mut world = Simulation::settled(25, 25, network, NoObserver);
+    let mut world = simulation::settled(25, 25, network, NoObserver);
     world.run_for(Duration::from_secs(5));
     let (table, key) = (TableName::new("t").unwrap(), Key::new(b"k").unwrap());
 
@@ -164,10 +177,14 @@ fn small(seed: u64) -> Chaos {
     Chaos::sized(seed, size)
 }
 
-/// Runs the schedule of a seed, and panics if it violates an invariant.
-fn run_chaos(seed: u64) -> Report {
-    match Chaos::new(seed).run() {
+fn explicit(seed: u64) -> Chaos {
+    Chaos::new(seed).with_explicit_attachments()
+}
+
+/// Runs a schedule, and panics if it violates an invariant.
+fn run_chaos(chaos: Chaos) -> Report {
+    match chaos.run() {
         Ok(report) => report,
-        Err(violation) => panic!("seed {seed}: {violation}"),
+        Err(violation) => panic!("seed {}: {violation}", chaos.seed),
     }
 }

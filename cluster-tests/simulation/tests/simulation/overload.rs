@@ -40,7 +40,7 @@ fn overloaded_nodes_converge_with_fewer_messages() {
     let costs = [Mutated::default(), Mutated::by(Mutation::IgnoreOverload)].map(|mutated| {
         let mut cluster = SyncedCluster::new(NODES, NETWORK);
         cluster.settings.netdb.mutated = mutated;
-        let mut world = cluster.world(5, ArrivalObserver::default());
+        let mut world = cluster.world_with_listed_networks(5, ArrivalObserver::default());
         saturate(&mut world);
         let mut entries = 0;
         for _ in 0..3 {
@@ -115,7 +115,7 @@ fn cluster(seed: u64, nodes: usize, mutated: Mutated) -> World {
     let mut cluster = SyncedCluster::new(nodes, NETWORK);
     cluster.settings.membership.mutated = mutated;
     cluster.settings.netdb.mutated = mutated;
-    let mut world = cluster.world(seed, ArrivalObserver::default());
+    let mut world = cluster.world_with_listed_networks(seed, ArrivalObserver::default());
     world.run_for(secs(2));
     world
 }

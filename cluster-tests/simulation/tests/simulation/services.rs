@@ -27,7 +27,7 @@ fn ready_backends_have_equal_shares_or_the_same_sticky_slots_on_all_nodes() {
     for seed in 0..6 {
         let is_sticky = seed % 2 == 0;
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut world = Simulation::settled(seed, HOSTS, APP, NoObserver);
+        let mut world = simulation::settled(seed, HOSTS, APP, NoObserver);
         let mut nodes: Vec<BalancingNode> =
             (0..HOSTS).map(|_| BalancingNode::new(is_sticky)).collect();
         let mut ready = BTreeSet::new();

@@ -25,7 +25,7 @@ fn write(world: &mut Simulation<ArrivalObserver>, one: usize, other: usize) -> u
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn node_without_links_to_its_ring_neighbours_sends_and_receives_in_time() {
-    let mut world = Simulation::settled(7, NODES, NETWORK, ArrivalObserver::default());
+    let mut world = simulation::settled(7, NODES, NETWORK, ArrivalObserver::default());
     world.run_for(Duration::from_secs(1));
     let cut = 0;
 

@@ -92,7 +92,7 @@ struct Reader {
 impl Hosts {
     fn new(seed: u64) -> Self {
         let mut hosts = Self {
-            world: Simulation::settled(seed, HOSTS, APP, NoObserver),
+            world: simulation::settled(seed, HOSTS, APP, NoObserver),
             rng: StdRng::seed_from_u64(seed),
             ended: BTreeMap::new(),
             readers: (0..HOSTS).map(|_| Reader::default()).collect(),

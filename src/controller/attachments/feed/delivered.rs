@@ -87,13 +87,11 @@ impl DeliveredEntries {
 }
 
 fn is_lost_by_defect(change: &EntryChange) -> bool {
-    let is_hidden = change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown);
-    change.value.is_none()
-        && defects::is_active(if is_hidden {
-            "skip-failures"
-        } else {
-            "skip-deletions"
-        })
+    if change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
+        defects::is_active("skip-failures")
+    } else {
+        change.value.is_none() && defects::is_active("skip-deletions")
+    }
 }
 
 #[cfg(test)]

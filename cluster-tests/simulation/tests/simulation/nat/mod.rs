@@ -34,7 +34,17 @@ const KEEP_ALIVES: u64 = 5;
 
 #[test]
 fn pairs_with_a_path_connect_in_random_topologies() {
-    for seed in 0..60 {
+    connect_in_random_topologies(0..10);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn pairs_with_a_path_connect_in_more_random_topologies() {
+    connect_in_random_topologies(10..60);
+}
+
+fn connect_in_random_topologies(seeds: Range<u64>) {
+    for seed in seeds {
         let machines = 3 + seed as usize % 5;
         let topology = nat::draw_topology(&mut StdRng::seed_from_u64(seed), machines);
         let mut world = unstarted(seed, machines, topology.clone());
@@ -55,10 +65,32 @@ fn pairs_with_a_path_connect_in_random_topologies() {
 
 #[test]
 fn nodes_behind_nat_converge_after_chaos() {
-    for seed in KEPT.into_iter().chain(0..30) {
+    converge_after_chaos(0..3);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn nodes_behind_nat_converge_after_chaos_with_more_seeds() {
+    converge_after_chaos(KEPT.into_iter().chain(3..30));
+}
+
+fn converge_after_chaos(seeds: impl Iterator<Item = u64>) {
+    for seed in seeds {
         let result = Chaos::new(seed).with_nat().run();
 
         assert_eq!(result.err(), None, "explore --nat --seed {seed}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn nodes_behind_nat_with_explicit_attachments_converge_after_chaos() {
+    for seed in KEPT {
+        let chaos = Chaos::new(seed).with_explicit_attachments();
+
+        let result = chaos.with_nat().run();
+
+        assert_eq!(result.err(), None, "explore --nat --explicit --seed {seed}");
     }
 }
 
@@ -175,6 +207,7 @@ fn new_public_address_works_within_5_s() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn pair_that_rarely_exchanges_gossip_recovers_in_time() {
     let large_cluster = |seed, ports| {
         let mut topology = NatTopology::default();
@@ -207,7 +240,7 @@ fn pair_that_rarely_exchanges_gossip_recovers_in_time() {
 #[test]
 fn running_cluster_connects_after_nodes_move_behind_nat() {
     assert_within("moved behind NAT", secs(10), |seed, ports| {
-        let mut world = Simulation::settled(seed, 6, NetworkId(1), ArrivalObserver::default());
+        let mut world = simulation::settled(seed, 6, NetworkId(1), ArrivalObserver::default());
 
         world.enable_nat(sites(1, &[ports; 3]));
 
@@ -398,6 +431,7 @@ fn sites(public: usize, routers: &[PortChoice]) -> NatTopology {
 fn unstarted(seed: u64, machines: usize, topology: NatTopology) -> NatWorld {
     let observer = ArrivalObserver::default();
     let mut world = Simulation::unstarted(seed, machines, observer, SimulationSettings::lan());
+    world.list_networks();
     world.links.delay = DELAY;
     world.enable_nat(topology);
     world
