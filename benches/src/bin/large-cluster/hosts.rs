@@ -94,6 +94,19 @@ impl Hosts {
         Ok(self.spent.values().sum())
     }
 
+    /// Returns the resident bytes of all other processes. Each counts the pages of its program, as on a host of its own.
+    pub(crate) fn resident(&self) -> anyhow::Result<u64> {
+        let mut kibibytes = 0;
+        for pid in self.spent.keys() {
+            // The process may have ended meanwhile.
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            if let Some(size) = status.lines().find_map(|line| line.strip_prefix("VmRSS:")) {
+                kibibytes += size.trim_end_matches("kB").trim().parse::<u64>()?;
+            }
+        }
+        Ok(kibibytes * 1_024)
+    }
+
     pub(crate) fn usage(&mut self) -> anyhow::Result<Usage> {
         let processor = self.processor_time()?;
         // Processes and threads may have ended meanwhile.

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each cluster runs in mount, network and process namespaces of its own, which end with it. Needs root, `ip`, `nft` and
-//! util-linux. The exit code is 1 if a workload did not complete.
+//! util-linux. The exit code is 1 if a workload did not complete, or if `--max-slowdown` was exceeded.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -60,6 +60,9 @@ struct Args {
     /// Number of runs with the last size. The results are their medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     runs: u8,
+    /// Fail if a write takes more than this many times as long as with the first program
+    #[arg(long, value_name = "FACTOR")]
+    max_slowdown: Option<f64>,
     /// Draw the main figures over the number of nodes. All sizes except the last then run only the workloads of the plot
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
@@ -118,6 +121,12 @@ async fn main() -> anyhow::Result<ExitCode> {
             }
         }
         println!("{}", results.table(nodes));
+        if let Some(factor) = args.max_slowdown
+            && let Err(error) = results.check_writes(nodes, factor)
+        {
+            eprintln!("{nodes} nodes: {error}");
+            code = ExitCode::FAILURE;
+        }
     }
     if let Some(path) = args.plot {
         results.plot(&path)?;

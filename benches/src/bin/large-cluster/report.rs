@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
+use anyhow::{Context, ensure};
 use plotters::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,8 @@ const PLOTTED: [&str; 6] = [
     "one write until all show it, 30 %",
     "kill -9 until hidden",
 ];
+/// The figure that `--max-slowdown` compares. With packet loss, the delay depends on the timers and varies too much.
+const WRITE: &str = "one write until all show it, 0 % loss, ms";
 /// Colours that readers with colour blindness can distinguish (Okabe and Ito).
 const COLOURS: [RGBColor; 4] = [
     RGBColor(0x00, 0x72, 0xb2),
@@ -74,6 +77,29 @@ impl Results {
             table += &format!("| {title} | {} |\n", cells.collect::<Vec<_>>().join(" | "));
         }
         table
+    }
+
+    /// Fails if a write took more than `factor` times as long as in the first column, or if a column lacks that figure.
+    pub(crate) fn check_writes(&self, nodes: u8, factor: f64) -> anyhow::Result<()> {
+        ensure!(self.columns.len() > 1, "a comparison needs two programs");
+        let row = self.rows.iter().find(|(title, _)| title == WRITE);
+        let delay = |column: usize| {
+            let runs = row.and_then(|(_, values)| values.get(&(column, nodes)));
+            let missing = || format!("no write was measured with {}", self.columns[column]);
+            runs.map(|runs| median(runs)).with_context(missing)
+        };
+        let first = delay(0)?;
+        for (column, title) in self.columns.iter().enumerate().skip(1) {
+            let other = delay(column)?;
+            ensure!(
+                other <= first * factor,
+                "a write takes {} ms with {title}, more than {factor} times the {} ms with {}",
+                rounded(other),
+                rounded(first),
+                self.columns[0]
+            );
+        }
+        Ok(())
     }
 
     /// Writes an SVG file with one panel for each of the main figures.
@@ -139,4 +165,41 @@ fn rounded(value: f64) -> String {
         _ => 2,
     };
     format!("{value:.decimals$}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slower_median_of_a_write_fails_the_comparison() {
+        let previous = [4.0, 5.0, 6.0];
+
+        let similar = results(&previous, &[7.0, 7.4, 50.0]).check_writes(25, 1.5);
+        let slower = results(&previous, &[1.0, 7.6, 8.0]).check_writes(25, 1.5);
+
+        assert!(similar.is_ok(), "{similar:?}");
+        assert_eq!(
+            slower.unwrap_err().to_string(),
+            "a write takes 7.6 ms with current, more than 1.5 times the 5 ms with previous"
+        );
+    }
+
+    #[test]
+    fn missing_figure_fails_the_comparison() {
+        assert!(results(&[5.0], &[]).check_writes(25, 1.5).is_err());
+        assert!(results(&[], &[5.0]).check_writes(25, 1.5).is_err());
+        assert!(results(&[5.0], &[5.0]).check_writes(50, 1.5).is_err());
+    }
+
+    fn results(previous: &[f64], current: &[f64]) -> Results {
+        let mut results = Results::new(vec!["previous".to_owned(), "current".to_owned()]);
+        for (column, runs) in [previous, current].into_iter().enumerate() {
+            for &value in runs {
+                let title = WRITE.to_owned();
+                results.insert(25, column, Figure { title, value });
+            }
+        }
+        results
+    }
 }

@@ -264,6 +264,8 @@ impl MeasuredCluster {
             "idle: sent per node, B/s",
             median(cost.sent) as f64 / seconds,
         );
+        let resident = self.hosts.resident()? as f64 / self.size() as f64;
+        print("idle: resident memory per node, MB", resident / 1e6);
         Ok(())
     }
 
