@@ -27,8 +27,6 @@ use weft::{
 
 /// The daemon under test.
 const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
-/// Number of datagrams.
-const DATAGRAMS: u64 = 1_000_000;
 /// Number of datagrams before the first measurement of the memory, so that one-time allocations are excluded.
 const WARM_UP: u64 = 20_000;
 /// Maximum number of datagrams in the node's socket. With more, the kernel would drop them before the node.
@@ -45,8 +43,18 @@ const SILENT: usize = 64;
 const ALERT_LEN: usize = 7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::print_stdout, reason = "the figures are the report")]
+async fn invalid_datagrams_are_counted_and_get_no_response() -> anyhow::Result<()> {
+    send_invalid_datagrams(100_000).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/run runs it"]
 async fn million_invalid_datagrams_are_counted_and_get_no_response() -> anyhow::Result<()> {
+    send_invalid_datagrams(1_000_000).await
+}
+
+#[expect(clippy::print_stdout, reason = "the figures are the report")]
+async fn send_invalid_datagrams(datagrams: u64) -> anyhow::Result<()> {
     let (mut cluster, identity) = founded().await?;
     let before = rejections(&cluster[0]).await?;
     let mut sender = Hostile::new(&identity, cluster[0].address())?;
@@ -59,7 +67,7 @@ async fn million_invalid_datagrams_are_counted_and_get_no_response() -> anyhow::
     until_counted(&cluster[0], &before, &warm).await?;
     let resident = cluster[0].resident()?;
     let done = tokio::task::spawn_blocking(move || {
-        warm.throw(DATAGRAMS - WARM_UP)?;
+        warm.throw(datagrams - WARM_UP)?;
         anyhow::Ok(warm)
     });
     let sender = done.await??;
@@ -68,7 +76,7 @@ async fn million_invalid_datagrams_are_counted_and_get_no_response() -> anyhow::
     let expected = sender.opener.rejections();
     let reasons = by_reason(expected);
     assert!(
-        reasons.iter().all(|(_, count)| *count > 1_000),
+        reasons.iter().all(|(_, count)| *count > datagrams / 1_000),
         "{expected:?}"
     );
     assert_eq!(sender.dropped()?, 0, "the kernel dropped datagrams");
@@ -86,7 +94,7 @@ async fn million_invalid_datagrams_are_counted_and_get_no_response() -> anyhow::
     }
     let holds = cluster[0].resident()?;
     println!(
-        "{DATAGRAMS} invalid datagrams: {reasons:?}; memory {resident} bytes before, {holds} after"
+        "{datagrams} invalid datagrams: {reasons:?}; memory {resident} bytes before, {holds} after"
     );
     assert!(
         holds < resident + GROWTH_MAX,

@@ -402,6 +402,7 @@ async fn repeated_failures_do_not_keep_the_phase_of_the_probes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; .ci/run runs it"]
 async fn swim_has_the_same_detection_time_and_load_in_a_larger_cluster() {
     let result = simulate(&example_with(
         "swim",
@@ -439,6 +440,7 @@ async fn result_says_what_it_has_not_measured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; .ci/run runs it"]
 async fn epidemic_needs_few_more_rounds_in_a_larger_cluster() {
     let result = simulate(&example_with(
         "epidemic",
@@ -454,6 +456,7 @@ async fn epidemic_needs_few_more_rounds_in_a_larger_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; .ci/run runs it"]
 async fn protection_lowers_the_false_reports_of_slow_members() {
     let text = "paper = 'lifeguard'\nrepetitions = 1\n[cluster]\nnodes = 16\n[workload]\ntype = 'slow-members'\n\
                 [sweep]\nslow = [0, 4]\nprotection = [false, true]";
