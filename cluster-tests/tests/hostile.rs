@@ -1,4 +1,4 @@
-//! Invalid input from the network: a million datagrams and a few hundred connections, all invalid.
+//! Invalid input from the network: up to a million datagrams and a few hundred connections, all invalid.
 //!
 //! The test first passes each datagram to its own [`Opener`], so it knows the rejection reason that the node must count.
 
