@@ -17,7 +17,7 @@ use tokio::{
     net::{TcpListener, UdpSocket},
     sync::{mpsc, oneshot},
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_api::http::{
@@ -166,6 +166,7 @@ impl Daemon {
         let clock = Clock::start();
         let remembered = known_members::remembered(&store)?;
         let known = (member.identity.node, &*remembered);
+        let search_start = Instant::now();
         progress.begin_wait("selecting its address");
         let advertised = address::choose(config, sockets.addr, known).await;
 
@@ -193,6 +194,7 @@ impl Daemon {
             checked = duplicate_id::reject(&dialer, &advertised, &others) => checked,
             never = known_members::close_connections(&sockets.tcp) => match never {},
         };
+        let searched = search_start.elapsed();
         let known = checked.as_ref().ok().and_then(Option::as_ref);
         let is_settled = !has_others || known.is_some();
         let known_boot = known.and_then(|known| known.boot);
@@ -232,7 +234,8 @@ impl Daemon {
         let (handle, _ended) = started?;
         let direct = handle.set_direct_up_to(gossip.direct_up_to()).await;
         direct.map_err(anyhow::Error::from)?;
-        handle.begin_start().await.map_err(anyhow::Error::from)?;
+        let begun = handle.begin_start(searched).await;
+        begun.map_err(anyhow::Error::from)?;
         let tcp = threads
             .streams
             .adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));

@@ -412,10 +412,12 @@ impl Handle {
         self.ask(|node, now| node.hold_until_ready(now)).await
     }
 
-    /// Prepares the node of a controller, which carries all listed networks and publishes its start as one batch.
+    /// Prepares the node of a controller, which carries all listed networks and publishes its start as one batch. For `searched`, see
+    /// [`Node::set_earlier_search`].
     #[doc(hidden)]
-    pub async fn begin_start(&self) -> Result<(), Stopped> {
-        self.ask(|node, _| {
+    pub async fn begin_start(&self, searched: Duration) -> Result<(), Stopped> {
+        self.ask(move |node, _| {
+            node.set_earlier_search(searched);
             node.carry_listed_networks();
             node.hold_without_limit();
         })

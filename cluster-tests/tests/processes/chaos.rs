@@ -25,10 +25,15 @@ use crate::{
 const RETURNING_OWNERS: &str = "\
     [[fault]]\ntype = 'kill'\nnodes = [3, 4, 5]\nfor = '10s'\n\
     [[fault]]\ntype = 'partition'\nnodes = 5\noverlap-after = '9s'\nfor = '5s'";
-/// Node 3 starts while all its packets are lost.
-const ISOLATED_START: &str = "\
+/// Node 3 starts while nearly all its packets are lost.
+const LOSSY_START: &str = "\
     [[fault]]\ntype = 'kill'\nnodes = 3\nfor = '2s'\n\
-    [[fault]]\ntype = 'loss'\nloss = '100%'\nnodes = 3\noverlap-after = '1s'\nfor = '8s'";
+    [[fault]]\ntype = 'loss'\nloss = '99.9%'\nnodes = 3\noverlap-after = '1s'\nfor = '8s'";
+/// Node 3 starts while the hosts of the others refuse its connections.
+const LONELY_START: &str = "\
+    [[fault]]\ntype = 'kill'\nnodes = 1\nfor = '9s'\n\
+    [[fault]]\ntype = 'restart'\nnodes = 2\noverlap-after = '0s'\nfor = '9s'\n\
+    [[fault]]\ntype = 'kill'\nnodes = 3\noverlap-after = '1s'\nfor = '1s'";
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
@@ -102,15 +107,15 @@ async fn release_without_the_guarantees_of_tables_violates_their_checks() -> any
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
-async fn first_reads_are_complete_under_packet_loss() -> anyhow::Result<()> {
-    let lossy_start = ISOLATED_START.replace("100%", "30%");
-    let place = with_scenario(&format!("{ISOLATED_START}\n{lossy_start}"))?;
+async fn first_reads_are_complete_under_packet_loss_and_without_peers() -> anyhow::Result<()> {
+    let less_lossy = LOSSY_START.replace("99.9%", "30%");
+    let place = with_scenario(&format!("{LOSSY_START}\n{less_lossy}\n{LONELY_START}"))?;
 
     let ran = run(chaos(&place, "--nodes 3 --seed 1 --scenario s.toml")).await?;
 
     let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
     assert_eq!(report["violations"], Value::Array(Vec::new()));
-    assert_eq!(report["judged"]["reads_after_start"], 2);
+    assert!(report["judged"]["reads_after_start"].as_u64() >= Some(3));
     Ok(())
 }
 
@@ -118,7 +123,7 @@ async fn first_reads_are_complete_under_packet_loss() -> anyhow::Result<()> {
 #[ignore = "needs user namespaces and the program of release 0.5.0"]
 async fn release_that_denies_entries_after_three_seconds_violates_complete_reads()
 -> anyhow::Result<()> {
-    let place = with_scenario(ISOLATED_START)?;
+    let place = with_scenario(LONELY_START)?;
     let program = Release("0.5.0").program()?;
     let line = format!("--nodes 3 --seed 1 --scenario s.toml --program {program}");
 

@@ -260,7 +260,7 @@ impl TestCluster {
         let (handle, _ended) =
             runtime::start(config, sockets.udp, dialer.clone(), &tasks, stop.clone());
         if self.holds_entries {
-            handle.begin_start().await.unwrap();
+            handle.begin_start(Duration::ZERO).await.unwrap();
         }
         let (raft, updates) = Raft::start(RaftConfig {
             node: id,

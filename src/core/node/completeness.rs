@@ -12,9 +12,15 @@ use crate::{
 /// For this long after the start, the member list from disk may be outdated.
 const LIST_UPDATED_WITHIN: Duration = Duration::from_secs(6);
 /// A node that reaches no peer serves its own entries this long after its start. `docs/reference/tables.md` promises that time.
-const ISOLATED_AFTER: Duration = Duration::from_secs(5);
+pub(super) const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 impl Node {
+    /// Counts the time in which the program has tried to reach the members, before it created this node, as part of the start.
+    #[doc(hidden)]
+    pub fn set_earlier_search(&mut self, duration: Duration) {
+        self.isolated_at = self.started + ISOLATED_AFTER.saturating_sub(duration);
+    }
+
     /// Returns whether this node has the entries of a network that it can get: it has synced, or no peer is reachable.
     #[doc(hidden)]
     pub fn is_complete(&self, now: Instant, network: NetworkId) -> bool {
@@ -25,7 +31,7 @@ impl Node {
             return false;
         }
         let is_synced = is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true);
-        if now < self.started + ISOLATED_AFTER && self.awaits_first_peer(network, is_synced) {
+        if now < self.isolated_at && self.awaits_first_peer(network, is_synced) {
             return false;
         }
         if is_synced {

@@ -75,6 +75,8 @@ pub const MEMBERS_REQUEST: &[u8] = &[MEMBERS];
 /// The state machine of one cluster node: membership, network DB and watch history.
 pub struct Node {
     started: Instant,
+    /// From this time on, a node that has reached no peer serves its own entries.
+    isolated_at: Instant,
     /// The networks that count as synced only because all other members were down.
     synced_alone: BTreeSet<NetworkId>,
     sealer: Sealer,
@@ -126,6 +128,7 @@ impl Node {
         };
         Self {
             started: now.instant,
+            isolated_at: now.instant + completeness::ISOLATED_AFTER,
             synced_alone: BTreeSet::new(),
             sealer: Sealer::new(cluster, node, boot, &keyring),
             opener: Opener::new(cluster, node, keyring).reading_up_to(versions.newest()),

@@ -25,6 +25,18 @@ fn node_that_reaches_no_peer_waits_five_seconds() {
 }
 
 #[test]
+fn earlier_search_for_silent_members_is_part_of_the_five_seconds() {
+    let searched = Duration::from_secs(2);
+    let mut world = cluster(1, 3);
+    (0..3).for_each(|at| world.crash(at));
+    world.start(0);
+
+    world.with(0, |node, _| node.set_earlier_search(searched));
+
+    assert_eq!(until_complete(&mut world, 1), ISOLATED_AFTER - searched);
+}
+
+#[test]
 fn first_read_has_the_entries_of_live_owners_under_packet_loss() {
     let mut served = 0;
     for (seed, loss) in (0..12).zip([0.3, 0.6, 0.9].into_iter().cycle()) {

@@ -6,7 +6,8 @@
 //! node first shows the entry, its reads are also not judged with NAT, after any partition, or after [`ISOLATED_AFTER_MS`].
 //!
 //! A node that reaches no peer regards all owners as down. So a second rule applies to the first list after a start, under all faults
-//! of links: within that time, it must have the entry of some other node, unless another node was stopped in the round.
+//! of links: within that time, it must have the entry of some other node, unless another node was stopped in the round and
+//! may have run since that start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -143,9 +144,13 @@ impl Disturbances<'_> {
 
     /// Returns whether the first list of a node that has started must have the entry of some other node.
     fn requires_a_peer(&self, read: &RecordedRead, start_ms: u64) -> bool {
-        let stops_peer =
-            |fault: &FaultReport| fault.kind.stops_nodes() && fault.nodes != [read.node];
-        read.is_early(start_ms) && !self.begun(read).any(stops_peer)
+        // Such a peer may have answered without its entry, or may have failed after its answer.
+        let may_explain = |fault: &FaultReport| {
+            let lasts = fault.in_effect_ms.is_some_and(|at_ms| at_ms < start_ms)
+                && read.answered_ms < fault.end_ms;
+            fault.kind.stops_nodes() && fault.nodes != [read.node] && !lasts
+        };
+        read.is_early(start_ms) && !self.begun(read).any(may_explain)
     }
 
     /// Returns the faults that have begun before the response to a read.
@@ -230,6 +235,8 @@ mod tests {
         assert!(judge(&[list(5_500, 2), list(9_900, 1)], &faults, &all).is_some());
         faults.push(fault(FaultKind::Kill, &[1]));
         assert!(judge(&[list(9_900, 1)], &faults, &all).is_some());
+        faults[2].end_ms = 20_000;
+        assert_eq!(judge(&[list(9_900, 1)], &faults, &all), None);
     }
 
     #[test]
