@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Observation, until};
-use weft::core::keys::{KEYS, KeyPlace, LABELS};
+use weft::core::keys::{COMPOSE_NODE, KEYS, KeyPlace, LABELS};
 
 use super::WEFT;
 
@@ -59,10 +59,10 @@ async fn invalid_value_of_each_key_is_refused_or_reported() -> anyhow::Result<()
     let node = &cluster[0];
     node.run_line("network create app").await?.done()?;
 
-    // Each text is a valid prefix of labels.
+    // Each text is a valid prefix of labels, and the label of Compose nodes takes any value.
     let keys = KEYS
         .iter()
-        .filter(|key| key.of_user.is_some() && key.name != LABELS);
+        .filter(|key| key.of_user.is_some() && ![LABELS, COMPOSE_NODE].contains(&key.name));
     for (number, key) in keys.enumerate() {
         let name = format!("key{number}x");
         let mut lines = Vec::new();
