@@ -74,10 +74,17 @@ async fn second_host_repeats_the_policy_that_a_backup_lacks() -> anyhow::Result<
 
         assert_ne!(restored.done()?.contains("no policy in app"), has_policy);
         until_healthy(&cluster).await?;
-        // The first address is leased after all members have reported.
-        cluster
-            .create_endpoint(0, "app", &format!("web-{has_policy}"))
-            .await?;
+        // The first address is leased after all members have reported. The leader is healthy until it notices a missing report.
+        until("the second host has reported", async || {
+            let create = format!("endpoint create app web-{has_policy} --join");
+            let ran = cluster[0].run_line(&create).await?;
+            if ran.stderr.contains("has not reported its addresses") {
+                return Ok(Observation::NotYet(ran.stderr));
+            }
+            ran.done()?;
+            Ok(Observation::Satisfied(()))
+        })
+        .await?;
         let listing = &cluster[0].client().policies(Some("app")).await?[0];
         assert_eq!(listing.mode, PolicyMode::Enforce);
         assert_eq!(listing.allow, ["proxy".parse()?]);
