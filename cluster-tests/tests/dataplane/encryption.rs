@@ -119,9 +119,10 @@ async fn node_gets_a_new_key_after_its_clock_was_set_back() -> anyhow::Result<()
     ensure!(key()? == first, "a step forward has replaced the key");
 
     clock.set(0)?;
-    // Starts the reconciliation, which is otherwise due within a minute.
+    // Starts the reconciliation, which is otherwise due within a minute. One that runs already may have removed the interface.
     let host = cluster.underlay()?.host(1);
-    host.ip(&["-6", "route", "flush", "dev", "weft-wg"])?;
+    let remove = format!("ip -6 route del unreachable {WIREGUARD_PREFIX} dev lo");
+    shell(host, &remove)?;
     until_replaced(first).await?;
 
     // The step happens while the daemon is away.
