@@ -72,6 +72,15 @@ impl SyncedCluster {
         self.fill(world)
     }
 
+    /// As [`Self::world`], with [`Simulation::use_shared_secret`].
+    #[doc(hidden)]
+    pub fn world_with_shared_secret<O: Observer>(&self, seed: u64, observer: O) -> Simulation<O> {
+        let settings = self.settings.clone();
+        let mut world = Simulation::unstarted(seed, self.machines, observer, settings);
+        world.use_shared_secret();
+        self.fill(world)
+    }
+
     fn fill<O: Observer>(&self, mut world: Simulation<O>) -> Simulation<O> {
         world.start_all(self.network);
         for entry in 0..self.entries {

@@ -18,10 +18,10 @@ use weft_core::{
     membership::{Identity, MemberStatus, MemberUpdate},
     model::{Boot, ClusterId, Generation, Instant, NetworkId, NodeId, Now, UnixMillis},
     netdb::{CallId, PutMode, StreamCall, WriteError},
-    node::{Node, NodeConfig, NodeEvent},
+    node::{MEMBERS_REQUEST, Node, NodeConfig, NodeEvent, decode_member_list},
     wire::{
         keyring::{ClusterKey, KeyId, Keyring},
-        signature::Unsigned,
+        signature::{ChecksumSigner, Unsigned},
         versions::{NEWEST, OLDEST},
     },
 };
@@ -100,6 +100,8 @@ pub struct Simulation<O = NoObserver> {
     direct_up_to: Option<usize>,
     /// See [`Self::list_networks`].
     pub(super) lists_networks: bool,
+    /// See [`Self::use_shared_secret`].
+    has_shared_secret: bool,
     /// `None` while processor time is free.
     pub(super) processor: Option<SharedProcessor>,
     /// See [`Self::enable_nat`].
@@ -153,6 +155,7 @@ impl<O: Observer> Simulation<O> {
             cluster,
             direct_up_to: None,
             lists_networks: false,
+            has_shared_secret: false,
             processor: None,
             nat: None,
         }
@@ -198,9 +201,29 @@ impl<O: Observer> Simulation<O> {
 
     /// Starts the program of a machine that joins through another one, and gives it the member list of that machine.
     pub fn join(&mut self, at: usize, through: usize) {
+        if self.has_shared_secret {
+            self.start_with_members(at, Vec::new());
+            self.with(at, Node::begin_search);
+            self.meet(at, through);
+            self.with(at, Node::end_search);
+            return;
+        }
         let seed = self.machines[through].node.as_ref();
         let known = seed.map_or_else(Vec::new, |seed| seed.membership().list());
         self.start_with_members(at, known);
+    }
+
+    /// Lets the search of a node with a shared secret find another machine.
+    #[doc(hidden)]
+    pub fn meet(&mut self, at: usize, seed: usize) {
+        let requester = self.machines[at].id;
+        let reply = self.with(seed, |node, now| {
+            node.handle_stream(now, requester, MEMBERS_REQUEST)
+        });
+        if let Some(members) = reply.and_then(|reply| decode_member_list(&reply.ok()?).ok()) {
+            let seed = self.machines[seed].id;
+            self.with(at, |node, now| node.meet(now, seed, members));
+        }
     }
 
     fn start_with_members(&mut self, at: usize, members: Vec<MemberUpdate>) {
@@ -248,7 +271,11 @@ impl<O: Observer> Simulation<O> {
             boot,
             generation: Generation::begun_by(boot),
             keyring,
-            signer: Arc::new(Unsigned),
+            signer: if self.has_shared_secret {
+                Arc::new(ChecksumSigner::new(self.machines[at].id))
+            } else {
+                Arc::new(Unsigned)
+            },
             newest: if is_old { OLDEST } else { NEWEST },
             membership: self.settings.membership.clone(),
             netdb: self.settings.netdb.clone(),
@@ -261,6 +288,9 @@ impl<O: Observer> Simulation<O> {
         if self.carries_listed(at) {
             node.carry_listed_networks();
         }
+        if self.has_shared_secret {
+            node.use_shared_secret();
+        }
         node
     }
 
@@ -270,6 +300,13 @@ impl<O: Observer> Simulation<O> {
     #[doc(hidden)]
     pub fn list_networks(&mut self) {
         self.lists_networks = true;
+    }
+
+    /// Lets all programs behave as in a cluster with a shared secret. Call it before the first start.
+    #[doc(hidden)]
+    pub fn use_shared_secret(&mut self) {
+        self.list_networks();
+        self.has_shared_secret = true;
     }
 
     /// Returns whether the program of a machine attaches implicitly.

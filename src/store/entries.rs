@@ -1,7 +1,8 @@
 //! The table entries that users have written.
 //!
 //! Those with a [lifetime](EntryLifetime) have tables of their own. Releases before 0.5.0 do not read them, so a rollback cannot make
-//! such an entry permanent.
+//! such an entry permanent. The entries of the built-in network are in another such table, whatever their lifetime: releases before
+//! 0.6.0 would publish them in a network that they do not know.
 //!
 //! **Invariants:** a key is in only one of the two kinds. The transaction that stores the leave of an endpoint removes its entries.
 
@@ -26,7 +27,10 @@ pub(super) const ENTRIES: TableDefinition<'_, Raw, Raw> = TableDefinition::new("
 /// A [`StoredValue`] for each other entry, by its address.
 pub(super) const TEMPORARY: TableDefinition<'_, Raw, Raw> =
     TableDefinition::new("weft_temporary_entries");
-/// The addresses of these entries by their endpoint.
+/// The same for all entries of the built-in network.
+pub(super) const BUILT_IN: TableDefinition<'_, Raw, Raw> =
+    TableDefinition::new("weft_built_in_entries");
+/// The addresses of temporary entries by their endpoint.
 const BY_ENDPOINT: TableDefinition<'_, (u128, Raw), ()> =
     TableDefinition::new("weft_entries_by_endpoint");
 /// The last start that has maintained these two tables.
@@ -90,7 +94,7 @@ impl Store {
         })
     }
 
-    /// Returns the other entries of a network, including expired ones.
+    /// Returns the other entries of a network, including expired ones. These are all entries of the built-in network.
     #[doc(hidden)]
     pub fn temporary_entries(
         &self,
@@ -100,7 +104,7 @@ impl Store {
         self.read(|transaction| {
             let mut entries = Vec::new();
             for row in transaction
-                .open_table(TEMPORARY)?
+                .open_table(values_of(network))?
                 .range(start.as_slice()..end.as_slice())?
             {
                 let (address, content) = row?;
@@ -116,7 +120,7 @@ impl Store {
     pub fn networks_with_entries(&self) -> Result<BTreeSet<NetworkId>, StoreError> {
         self.read(|transaction| {
             let mut networks = BTreeSet::new();
-            for table in [ENTRIES, TEMPORARY] {
+            for table in [ENTRIES, TEMPORARY, BUILT_IN] {
                 let table = transaction.open_table(table)?;
                 let mut start = Vec::new();
                 while let Some(row) = table.range(start.as_slice()..)?.next() {
@@ -143,7 +147,10 @@ impl Store {
                 let times = transaction.open_table(ENTRY_TIMES)?;
                 return with_time(&times, &address, value.value()).map(Some);
             }
-            let Some(content) = transaction.open_table(TEMPORARY)?.get(address.as_slice())? else {
+            let Some(content) = transaction
+                .open_table(values_of(network))?
+                .get(address.as_slice())?
+            else {
                 return Ok(None);
             };
             let StoredValue { value, written, .. } = codec::decode(content.value())?;
@@ -211,7 +218,7 @@ impl Store {
         writes: &[EntryWrite],
     ) -> Result<Vec<EntryWrite>, StoreError> {
         self.change(|transaction| {
-            let mut tables = EntryTables::open(transaction)?;
+            let mut tables = EntryTables::open(transaction, network)?;
             let mut undo = Vec::with_capacity(writes.len());
             for write in writes {
                 #[cfg(any(debug_assertions, feature = "mutations"))]
@@ -219,10 +226,9 @@ impl Store {
                     continue;
                 }
                 let address = codec::encode(&(network, &write.table, &write.key));
-                let temporary = write
-                    .content
-                    .as_ref()
-                    .filter(|content| content.lifetime != EntryLifetime::default());
+                let temporary = write.content.as_ref().filter(|content| {
+                    network == NetworkId::BUILT_IN || content.lifetime != EntryLifetime::default()
+                });
                 let permanent = write.content.as_ref().filter(|_| temporary.is_none());
                 let former = tables.replace_permanent(&address, permanent)?;
                 let content = former.or(tables.replace_temporary(&address, temporary)?);
@@ -241,7 +247,7 @@ impl Store {
     pub fn remove_entries(&self, network: NetworkId) -> Result<(), StoreError> {
         let Range { start, end } = addresses_in(network);
         self.change(|transaction| {
-            for table in [ENTRIES, ENTRY_TIMES, TEMPORARY] {
+            for table in [ENTRIES, ENTRY_TIMES, values_of(network)] {
                 let mut table = transaction.open_table(table)?;
                 table.retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
             }
@@ -260,11 +266,11 @@ struct EntryTables<'a> {
 }
 
 impl<'a> EntryTables<'a> {
-    fn open(transaction: &'a WriteTransaction) -> Result<Self, StorageFault> {
+    fn open(transaction: &'a WriteTransaction, network: NetworkId) -> Result<Self, StorageFault> {
         Ok(Self {
             permanent: transaction.open_table(ENTRIES)?,
             times: transaction.open_table(ENTRY_TIMES)?,
-            temporary: transaction.open_table(TEMPORARY)?,
+            temporary: transaction.open_table(values_of(network))?,
             by_endpoint: transaction.open_table(BY_ENDPOINT)?,
         })
     }
@@ -319,7 +325,17 @@ impl<'a> EntryTables<'a> {
 }
 
 pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
-    EntryTables::open(transaction).map(drop)
+    transaction.open_table(TEMPORARY)?;
+    EntryTables::open(transaction, NetworkId::BUILT_IN).map(drop)
+}
+
+/// Returns the table with the [`StoredValue`]s of a network.
+fn values_of(network: NetworkId) -> TableDefinition<'static, Raw, Raw> {
+    if network == NetworkId::BUILT_IN {
+        BUILT_IN
+    } else {
+        TEMPORARY
+    }
 }
 
 /// Removes the entries that end with an endpoint.

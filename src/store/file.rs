@@ -14,8 +14,8 @@ use std::{
 };
 
 use redb::{
-    Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, TableDefinition,
-    WriteTransaction,
+    Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable,
+    TableDefinition, WriteTransaction,
 };
 use tracing_mutex::stdsync::RwLock;
 
@@ -34,6 +34,10 @@ const MAGIC: [u8; 9] = *b"redb\x1a\x0a\xa9\x0d\x0a";
 const FORMAT: u16 = 1;
 /// The format while a network has a policy. Only its number differs: earlier releases would ignore the policy, and must not start.
 const FORMAT_WITH_POLICY: u16 = 2;
+/// The format of a node with a shared secret. Only its number differs: earlier releases would wait for a leader, and must not start.
+const FORMAT_WITH_SECRET: u16 = 3;
+/// The key of a single value that marks such a node.
+pub(super) const SHARED_SECRET: &str = "shared_secret";
 
 /// Single values by name: format, identity, start counter, members, labels.
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("weft_meta");
@@ -302,12 +306,14 @@ pub(super) fn set_format(
     transaction: &WriteTransaction,
     has_policy: bool,
 ) -> Result<(), StorageFault> {
-    let format = if has_policy {
+    let mut table = transaction.open_table(META)?;
+    let format = if table.get(SHARED_SECRET)?.is_some() {
+        FORMAT_WITH_SECRET
+    } else if has_policy {
         FORMAT_WITH_POLICY
     } else {
         FORMAT
     };
-    let mut table = transaction.open_table(META)?;
     table.insert("format", format.to_be_bytes().as_slice())?;
     Ok(())
 }
@@ -338,7 +344,7 @@ fn open(
         Err(_panic) => return Err(at(StorageFault::Corrupt("inconsistent pages".into()))),
     };
     match format {
-        Some(FORMAT | FORMAT_WITH_POLICY) => Ok(database),
+        Some(FORMAT | FORMAT_WITH_POLICY | FORMAT_WITH_SECRET) => Ok(database),
         Some(found) => Err(StoreError::Format {
             path: path.to_owned(),
             found,

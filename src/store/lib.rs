@@ -161,6 +161,24 @@ impl Store {
         self.set_meta(IDENTITY, &codec::encode(identity))
     }
 
+    /// Stores the identity of a node of a cluster with a shared secret. Earlier releases cannot open the file afterwards.
+    #[doc(hidden)]
+    pub fn set_identity_with_secret(&self, identity: &NodeIdentity) -> Result<(), StoreError> {
+        self.write(|transaction| {
+            let mut meta = transaction.open_table(META)?;
+            meta.insert(IDENTITY, codec::encode(identity).as_slice())?;
+            meta.insert(file::SHARED_SECRET, [].as_slice())?;
+            drop(meta);
+            file::set_format(transaction, false)
+        })
+    }
+
+    /// Returns whether this node belongs to a cluster with a shared secret.
+    #[doc(hidden)]
+    pub fn has_shared_secret(&self) -> Result<bool, StoreError> {
+        Ok(self.meta::<()>(file::SHARED_SECRET)?.is_some())
+    }
+
     /// Counts a start. Returns a generation and a boot id that were never used before.
     pub fn start(&self, unix_seconds: u64) -> Result<(Generation, Boot), StoreError> {
         self.write(|transaction| {
@@ -291,6 +309,7 @@ impl Store {
             ENTRIES.name(),
             write_times::ENTRY_TIMES.name(),
             entries::TEMPORARY.name(),
+            entries::BUILT_IN.name(),
             entries::TEMPORARY_AS_OF.name(),
             decisions::NETWORKS.name(),
         ])?;
@@ -307,6 +326,7 @@ impl Store {
                 transaction.delete_table(name)?;
             }
             create_tables(transaction)?;
+            transaction.open_table(META)?.remove(file::SHARED_SECRET)?;
             file::set_format(transaction, false)?;
             let mut meta = transaction.open_table(META)?;
             meta.remove(IDENTITY)?;

@@ -19,6 +19,7 @@ mod paths;
 mod private_link;
 mod reply_sources;
 mod retry_log;
+mod seeds;
 mod sockets;
 mod stale;
 pub mod streams;

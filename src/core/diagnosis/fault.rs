@@ -80,6 +80,10 @@ pub enum FaultCode {
     NotSynced,
     /// A service of a Compose file runs on several hosts, each with a volume of its own.
     SeparateVolumes,
+    /// Another live member has the name of this node.
+    DuplicateName,
+    /// No voter has a data directory.
+    EphemeralVoters,
 }
 
 /// The object that has a fault.
@@ -175,7 +179,7 @@ impl FaultCode {
             Self::UdpBlocked => Check::Gossip,
             Self::Clock | Self::TimeDisputed => Check::Clock,
             Self::Names | Self::SeparateVolumes => Check::Names,
-            Self::DaemonAway => Check::Members,
+            Self::DaemonAway | Self::DuplicateName | Self::EphemeralVoters => Check::Members,
             Self::RouteOverlap => Check::Routes,
             Self::Tunnel => Check::Tunnels,
         }

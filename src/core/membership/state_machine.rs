@@ -19,6 +19,8 @@ use crate::{
 /// Number of acks in a row with a different hash before the member list is requested. While an update spreads, hashes
 /// differ for a moment.
 const REPAIR_AFTER_ACKS: u32 = 2;
+/// Limit of the members that are gone in a list, in a cluster with a shared secret. The most recent ones are sent.
+const DEPARTED_LISTED_MAX: usize = 64;
 
 /// The members of the cluster, as this node sees them.
 ///
@@ -119,6 +121,25 @@ impl Membership {
         self.swim.apply_list(now, members);
     }
 
+    /// Applies the member list of a node that may belong to another group of the cluster.
+    pub(crate) fn merge(&mut self, now: Instant, from: NodeId, members: Vec<MemberUpdate>) {
+        self.swim.merge_list(now, from, members);
+    }
+
+    /// Hides the members that have been gone for long, and accepts leaves without a confirmation.
+    pub(crate) fn use_shared_secret(&mut self) {
+        self.swim.use_shared_secret();
+    }
+
+    pub(crate) fn has_shared_secret(&self) -> bool {
+        self.swim.members().has_shared_secret()
+    }
+
+    /// Returns the next member that is no longer listed, in a cluster with a shared secret.
+    pub(crate) fn poll_forgotten(&mut self) -> Option<NodeId> {
+        self.swim.poll_forgotten()
+    }
+
     /// Removes a node from the cluster for good. Later claims that it is alive are ignored.
     pub fn remove(&mut self, now: Instant, node: NodeId) {
         self.swim.remove(now, node);
@@ -200,13 +221,27 @@ impl Membership {
 
     /// Returns the state of all members, this node included, for streams and for the data file.
     pub fn list(&self) -> Vec<MemberUpdate> {
-        let others = self.swim.members().rows().map(|row| row.to_update());
+        let others = self.members().map(SwimMember::to_update);
         others.chain([self.as_member()]).collect()
+    }
+
+    /// Returns the list for a node that has requested it. That node needs its own state even if it is hidden.
+    pub(crate) fn list_for(&self, requester: NodeId) -> Vec<MemberUpdate> {
+        let table = self.swim.members();
+        if !table.has_shared_secret() {
+            return self.list();
+        }
+        let mut others = table.departed_since(Instant::default(), DEPARTED_LISTED_MAX);
+        others.extend(table.alive().map(SwimMember::to_update));
+        others.retain(|member| member.identity.node != requester);
+        others.extend(table.member(requester).map(SwimMember::to_update));
+        others.push(self.as_member());
+        others
     }
 
     /// Returns all other members, including those that are down or have left.
     pub fn members(&self) -> impl Iterator<Item = &SwimMember> {
-        self.swim.members().rows().map(|row| &row.member)
+        self.swim.members().listed_rows().map(|row| &row.member)
     }
 
     /// Returns another member, even if it is down or has left.

@@ -19,6 +19,8 @@ pub(super) const MEMBERS_MAX: usize = 16_384;
 /// Maximum number of members that are down or have left. At the limit, the one that has been gone the longest is
 /// removed.
 pub(super) const DEPARTED_MAX: usize = 4_096;
+/// How long a member that is down or has left stays listed in a cluster with a shared secret.
+const HIDDEN_AFTER: Duration = Duration::from_mins(10);
 
 /// Number of nodes on either side of a suspect on the ring that notify it once they receive the suspicion.
 const NEAR: usize = 4;
@@ -62,6 +64,8 @@ pub(super) struct RowChange {
     pub(super) after: SwimMember,
     /// Previous address, if the member alternates between two addresses: two nodes share its id.
     pub(super) alternates_with: Option<SocketAddr>,
+    /// Whether the member was hidden before the change.
+    pub(super) was_hidden: bool,
 }
 
 /// The last change of a member's address.
@@ -87,11 +91,42 @@ pub(super) struct MemberTable {
     unconfirmed: BTreeSet<NodeId>,
     /// Members that were removed from the cluster for good.
     removed: BTreeSet<NodeId>,
+    /// Whether the cluster has a shared secret. No leader removes the members that are gone there, so they are hidden.
+    has_shared_secret: bool,
+    /// Members that are neither listed nor passed on: they have been gone for long, or this node never saw them alive. Their rows
+    /// still heal a long partition, and reject the outdated claims of a node that was paused.
+    hidden: BTreeSet<NodeId>,
     /// XOR of the hashes of all live identities.
     identities_hash: u64,
 }
 
 impl MemberTable {
+    pub(super) fn use_shared_secret(&mut self) {
+        self.has_shared_secret = true;
+    }
+
+    pub(super) fn has_shared_secret(&self) -> bool {
+        self.has_shared_secret
+    }
+
+    pub(super) fn is_hidden(&self, node: NodeId) -> bool {
+        self.hidden.contains(&node)
+    }
+
+    /// Hides the members that have been gone for [`HIDDEN_AFTER`], and returns them.
+    pub(super) fn hide_departed(&mut self, now: Instant) -> Vec<Identity> {
+        if !self.has_shared_secret {
+            return Vec::new();
+        }
+        let members = self.listed_rows().map(|row| &row.member);
+        let due: Vec<Identity> = members
+            .filter(|member| !member.state.is_alive() && member.since + HIDDEN_AFTER <= now)
+            .map(|member| member.identity)
+            .collect();
+        self.hidden.extend(due.iter().map(|identity| identity.node));
+        due
+    }
+
     pub(super) fn get(&self, node: NodeId) -> Option<&MemberRow> {
         self.rows.get(&node)
     }
@@ -139,8 +174,10 @@ impl MemberTable {
         self.get(node).map(|row| &row.member)
     }
 
-    pub(super) fn rows(&self) -> impl Iterator<Item = &MemberRow> {
-        self.rows.values()
+    /// Returns the rows that are not hidden.
+    pub(super) fn listed_rows(&self) -> impl Iterator<Item = &MemberRow> {
+        let rows = self.rows.values();
+        rows.filter(|row| !self.is_hidden(row.member.identity.node))
     }
 
     /// Returns the members that count as alive, ordered by id.
@@ -226,10 +263,15 @@ impl MemberTable {
             self.ring.insert(ring_position(node));
             self.identities_hash ^= hash_of_identity(&update.identity);
         }
+        let was_hidden = self.hidden.remove(&node);
+        if self.has_shared_secret && !update.state.is_alive() && (was_hidden || before.is_none()) {
+            self.hidden.insert(node);
+        }
         RowChange {
             before: before.map(|row| row.member),
             after,
             alternates_with,
+            was_hidden,
         }
     }
 
@@ -242,6 +284,7 @@ impl MemberTable {
     pub(super) fn remove(&mut self, node: NodeId) {
         let row = self.rows.remove(&node);
         self.moves.remove(&node);
+        self.hidden.remove(&node);
         self.leave_ring(row.as_ref());
         self.mark_confirmed(node);
     }
@@ -260,8 +303,7 @@ impl MemberTable {
     /// Returns the members that are down (confirmed) or left since the given time, newest first, at most `limit`.
     pub(super) fn departed_since(&self, since: Instant, limit: usize) -> Vec<MemberUpdate> {
         let mut gone: Vec<&MemberRow> = self
-            .rows
-            .values()
+            .listed_rows()
             .filter(|row| !row.member.state.is_alive() && row.member.since >= since)
             .filter(|row| !self.is_unconfirmed(row.member.identity.node))
             .collect();
@@ -366,7 +408,7 @@ impl MemberTable {
     /// Returns the members that failed since the given time and have no live member between themselves and `us` on
     /// one side of the ring.
     pub(super) fn failed_neighbours(&self, us: NodeId, since: Instant) -> Vec<Identity> {
-        let members = self.rows.values().map(|row| &row.member);
+        let members = self.listed_rows().map(|row| &row.member);
         members
             .filter(|member| member.state == MemberStatus::Down && member.since >= since)
             .map(|member| member.identity)

@@ -119,6 +119,14 @@ pub struct NetworkId(pub u32);
 impl NetworkId {
     /// The cluster scope: attachments, the cluster log, the leader.
     pub const CLUSTER: Self = Self(0);
+
+    /// The built-in network, which has tables, but no record. The allocator counts its ids from 1.
+    #[doc(hidden)]
+    pub const BUILT_IN: Self = Self(0xfeff_ffff);
+
+    /// The name of the built-in network. It is no [`Name`](super::Name), so no other network can have it.
+    #[doc(hidden)]
+    pub const BUILT_IN_NAME: &str = "_cluster";
 }
 
 impl fmt::Display for NetworkId {

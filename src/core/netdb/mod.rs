@@ -609,6 +609,39 @@ impl NetDb {
         sync.sync_with(&mut parts, now, node);
     }
 
+    /// Fetches all networks from a member whose attachments are not known yet.
+    pub(crate) fn sync_with_seed(&mut self, now: Instant, node: NodeId) {
+        let (sync, mut parts) = self.sync_parts();
+        for network in parts.store.networks() {
+            sync.schedule_sync(parts.store, node, network);
+        }
+        sync.start_sync(&mut parts, now, node);
+    }
+
+    /// Called when the node begins to search its seeds for a synced member.
+    pub(crate) fn begin_search(&mut self, now: Instant) {
+        let (sync, mut parts) = self.sync_parts();
+        sync.begin_search(&mut parts, now);
+    }
+
+    pub(crate) fn end_search(&mut self, now: Instant) {
+        self.sync.end_search(&self.store, now);
+    }
+
+    pub(crate) fn is_searching(&self) -> bool {
+        self.sync.is_searching()
+    }
+
+    /// Sends other nodes no logs of owners that are down.
+    pub(crate) fn pass_on_only_live_owners(&mut self) {
+        self.store.passes_on_only_live_owners = true;
+    }
+
+    /// Drops all state of a member that has been gone for long.
+    pub(crate) fn forget_owner(&mut self, node: NodeId) {
+        self.store.forget_owner(node);
+    }
+
     /// Adds digests that are due soon to a datagram that is sent to this random node anyway.
     pub fn piggyback_digests(&mut self, now: Now, node: NodeId) {
         let (sync, mut parts) = self.sync_parts();

@@ -31,6 +31,9 @@ impl Node {
             return false;
         }
         let is_synced = is_synced && self.netdb.is_synced(NetworkId::CLUSTER) == Some(true);
+        if !is_synced && self.netdb.is_searching() {
+            return false;
+        }
         if now < self.isolated_at && self.awaits_first_peer(network, is_synced) {
             return false;
         }
@@ -100,11 +103,19 @@ impl Node {
     fn hides_unchecked_owner(&self) -> bool {
         let me = self.membership.as_member().identity.node;
         let history = self.membership.history();
+        let is_unchecked = |owner| {
+            // With a shared secret, each list comes from a live member.
+            if self.membership.has_shared_secret() {
+                return self.membership.member(owner).is_none();
+            }
+            history
+                .last(owner)
+                .is_none_or(|last| last.cause == TransitionCause::MemberList)
+        };
         let owners = self.netdb.logs().map(|(log, ..)| log.owner);
         owners
             .filter(|owner| ![me, NodeId::CLUSTER].contains(owner))
             .filter(|owner| !self.membership.is_alive(*owner))
-            .map(|owner| history.last(owner))
-            .any(|last| last.is_none_or(|last| last.cause == TransitionCause::MemberList))
+            .any(is_unchecked)
     }
 }

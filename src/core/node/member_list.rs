@@ -26,6 +26,8 @@ pub(super) struct MemberListRequests {
     sent: u64,
     /// Number of received lists.
     received: u64,
+    /// Number of lists after which one without new members is the last.
+    wanted: u64,
 }
 
 impl MemberListRequests {
@@ -35,7 +37,15 @@ impl MemberListRequests {
             next: Some(first),
             sent: 0,
             received: 0,
+            wanted: LISTS_MIN,
         }
+    }
+
+    /// Schedules requests, because the node has met members that may know further ones.
+    pub(super) fn request_soon(&mut self, now: Instant) {
+        self.wanted = self.received + LISTS_MIN;
+        let soon = now + LIST_INTERVAL;
+        self.next = Some(self.next.map_or(soon, |next| next.min(soon)));
     }
 }
 
@@ -52,7 +62,7 @@ impl Node {
         self.membership.apply(now, members);
         let new = self.membership.alive().count().saturating_sub(before);
         self.member_lists.received += 1;
-        let again = self.member_lists.received < LISTS_MIN || new > 0;
+        let again = self.member_lists.received < self.member_lists.wanted || new > 0;
         self.member_lists.next = again.then_some(now + LIST_INTERVAL);
     }
 

@@ -18,6 +18,7 @@ mod propagation;
 #[cfg(test)]
 mod restart_tests;
 mod sending;
+mod shared_secret;
 mod stale;
 mod streamed_datagrams;
 mod udp_paths;
@@ -269,7 +270,10 @@ impl Node {
                     .map_err(NodeStreamError::Sync)?;
                 Ok(with_type(SYNC, &reply))
             }
-            Some((&MEMBERS, [])) => Ok(with_type(MEMBERS, &codec::encode(&self.membership.list()))),
+            Some((&MEMBERS, [])) => Ok(with_type(
+                MEMBERS,
+                &codec::encode(&self.membership.list_for(from)),
+            )),
             Some((&PING, [])) => Ok(with_type(
                 PING,
                 &codec::encode(&self.membership.as_member()),
@@ -474,6 +478,8 @@ impl Node {
             self.emit(NodeEvent::Member(event));
         }
         self.netdb.handle_members_up_at(now.instant, &up);
+        self.follow_merge(now, up.len());
+        self.forget_departed(now);
         while let Some(to) = self.membership.poll_stream_ping() {
             self.calls.push_back(StreamCall {
                 id: CallId::external(to, now.instant),

@@ -30,6 +30,12 @@ impl ClusterKey {
     pub fn random(rng: &mut impl Rng) -> Self {
         Self(rand::RngExt::random(rng))
     }
+
+    /// Uses bytes that were derived from a secret.
+    #[doc(hidden)]
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes)
+    }
 }
 
 impl fmt::Debug for ClusterKey {

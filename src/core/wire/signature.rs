@@ -63,3 +63,53 @@ impl Signer for Unsigned {
         self.sign(by.0, message).as_ref() == Some(signature)
     }
 }
+
+/// The signer of a cluster with a shared secret. Each member could sign as any other one there, so it makes only checksums.
+///
+/// It signs only for its own node. Otherwise a node would vouch for a log of another owner of which it has only a part.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct ChecksumSigner(NodeId);
+
+impl ChecksumSigner {
+    pub fn new(node: NodeId) -> Self {
+        Self(node)
+    }
+}
+
+impl Signer for ChecksumSigner {
+    fn identity(&self) -> Option<Arc<[u8]>> {
+        None
+    }
+
+    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
+        Unsigned.sign(signer, message).filter(|_| signer == self.0)
+    }
+
+    fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
+        Unsigned.key_of(node, identity)
+    }
+
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool {
+        Unsigned.has_signed(by, message, signature)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksum_signer_signs_only_for_its_own_node() {
+        let own = ChecksumSigner::new(NodeId(1));
+        let other = ChecksumSigner::new(NodeId(2));
+        let by = (NodeId(1), &other.key_of(NodeId(1), None).unwrap());
+
+        let signature = own.sign(NodeId(1), b"head").unwrap();
+
+        assert!(other.has_signed(by, b"head", &signature));
+        assert!(!other.has_signed(by, b"another head", &signature));
+        assert_eq!(own.sign(NodeId(2), b"head"), None);
+        assert_eq!(own.sign(NodeId::CLUSTER, b"head"), None);
+    }
+}

@@ -21,6 +21,9 @@ pub const NEWEST: u8 = 3;
 
 /// The version of the first release that accepts entries with timestamps in the future.
 pub(crate) const ACCEPTS_FUTURE_SINCE: u8 = 3;
+/// The oldest version in a cluster with a shared secret. A repeated nonce breaks the cipher of earlier ones.
+#[doc(hidden)]
+pub const OLDEST_WITH_SECRET: u8 = 3;
 
 /// Limit of nodes with a known version. Further nodes get the oldest version.
 const PEERS_MAX: usize = 16_384;
@@ -31,6 +34,8 @@ const REPORTED_WITHIN: u8 = 16;
 /// The newest version of this node, and the versions negotiated with others.
 #[derive(Clone, Debug)]
 pub struct PeerVersions {
+    /// The version that each member supports.
+    oldest: u8,
     newest: u8,
     peers: BTreeMap<NodeId, PeerVersion>,
 }
@@ -50,9 +55,20 @@ impl PeerVersions {
     /// Creates the state of a node that supports versions up to `newest`.
     pub fn new(newest: u8) -> Self {
         Self {
+            oldest: OLDEST,
             newest: newest.clamp(OLDEST, NEWEST),
             peers: BTreeMap::new(),
         }
+    }
+
+    /// Sends no older version than this one, because each member supports it.
+    pub(crate) fn set_oldest(&mut self, version: u8) {
+        self.oldest = version.min(self.newest);
+    }
+
+    /// Forgets a node that has been gone for long.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.peers.remove(&node);
     }
 
     /// Returns the newest version that this node supports.
@@ -83,7 +99,8 @@ impl PeerVersions {
 
     /// Returns the version to use for a node.
     pub fn common_with(&self, node: NodeId) -> u8 {
-        self.peers.get(&node).map_or(OLDEST, |peer| peer.common)
+        let common = self.peers.get(&node).map_or(OLDEST, |peer| peer.common);
+        common.max(self.oldest)
     }
 
     /// Returns the version to report to a node; `None` if it is the oldest one or the node knows it.

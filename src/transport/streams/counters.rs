@@ -105,8 +105,11 @@ impl CloseReason {
 
 impl CloseReason {
     /// Returns a recommendation for the operator, if the reason needs one.
-    pub(super) fn advice(self) -> Option<&'static str> {
+    pub(super) fn advice(self, has_shared_secret: bool) -> Option<&'static str> {
         match self {
+            Self::ForeignCertificate | Self::RefusedByCaller if has_shared_secret => {
+                Some("it has another secret or another cluster name")
+            }
             Self::Certificate => {
                 Some("its certificate does not name a node: check which program runs there")
             }

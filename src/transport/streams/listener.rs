@@ -169,7 +169,8 @@ impl ListenerState {
 
     fn refuse(&self, addr: SocketAddr, reason: CloseReason) {
         self.tls.counters().refuse(reason);
-        match reason.advice().filter(|_| self.may_log(reason)) {
+        let advice = reason.advice(self.tls.has_shared_secret());
+        match advice.filter(|_| self.may_log(reason)) {
             Some(advice) => {
                 tracing::info!(%addr, reason = reason.as_str(), advice, "connection or request rejected");
             }

@@ -85,7 +85,7 @@ async fn rejected_certificate_is_reported_on_both_sides_in_one_line() {
         // The called node has no fault if the caller wanted another one.
         let lines = case
             .called_counts
-            .advice()
+            .advice(false)
             .map(|advice| advice.lines().count());
         assert_eq!(
             lines,

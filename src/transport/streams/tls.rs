@@ -62,6 +62,7 @@ pub struct Tls {
     signer: Arc<NodeSigner>,
     counters: Arc<Counters>,
     time: ClusterTime,
+    has_shared_secret: bool,
 }
 
 /// The configuration that is derived from one set of credentials.
@@ -99,7 +100,22 @@ impl Tls {
             sides: Arc::new(RwLock::new(sides)),
             signer: Arc::new(NodeSigner::new(credentials)?),
             counters: Arc::default(),
+            has_shared_secret: false,
         })
+    }
+
+    /// States that the credentials were derived from a secret that all nodes have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_shared_secret(mut self, has_shared_secret: bool) -> Self {
+        self.has_shared_secret = has_shared_secret;
+        self
+    }
+
+    /// See [`Self::with_shared_secret`].
+    #[doc(hidden)]
+    pub fn has_shared_secret(&self) -> bool {
+        self.has_shared_secret
     }
 
     /// Uses other credentials of the same node for all new connections. On an error, the current ones stay in use.

@@ -6,7 +6,8 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber, date_time_ymd,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SigningKey,
+    date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use x509_parser::parse_x509_certificate;
@@ -23,7 +24,7 @@ pub const VALID_FOR: Duration = Duration::from_secs(21 * 24 * 3600);
 const BACKDATED: Duration = Duration::from_secs(5 * 60);
 
 /// 9999-01-01. X.509 has no year after 9999 (RFC 5280 §4.1.2.5).
-const NEVER: Duration = Duration::from_secs(253_370_764_800);
+pub(super) const NEVER: Duration = Duration::from_secs(253_370_764_800);
 
 /// The CA that signs the certificates of the cluster: an ECDSA P-256 key and its certificate.
 ///
@@ -69,6 +70,23 @@ impl Ca {
         })
     }
 
+    /// Creates the CA with a key that all nodes derive from a secret. Its certificate is the same on each of them.
+    pub(super) fn derived(cluster: ClusterId, key_der: PrivateKey) -> Result<Self, TrustError> {
+        let make = |error: rcgen::Error| TrustError::Make {
+            what: "certificate authority",
+            reason: error.to_string(),
+        };
+        let key = KeyPair::try_from(&*key_der).map_err(make)?;
+        let fingerprint = SerialNumber::from_slice(&digest(key.der_bytes()));
+        let mut params = ca_params(format!("weft {cluster} {}", hex(&fingerprint)))?;
+        params.serial_number = Some(SerialNumber::from_slice(&[1]));
+        let certificate = params.self_signed(&ConstantSignature(&key)).map_err(make)?;
+        Ok(Self {
+            cert_der: certificate.der().to_vec(),
+            key_der,
+        })
+    }
+
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, TrustError> {
         let bad_ca = |error: rcgen::Error| TrustError::BadCa(error.to_string());
         let key = KeyPair::try_from(&*self.key_der).map_err(bad_ca)?;
@@ -105,6 +123,26 @@ impl Ca {
     /// Returns the SHA-256 of the CA certificate, which join tokens contain.
     pub fn digest(&self) -> [u8; 32] {
         digest(&self.cert_der)
+    }
+}
+
+/// Signs the certificate of a trust anchor, whose signature no node verifies. An ECDSA signature would differ each time.
+struct ConstantSignature<'a>(&'a KeyPair);
+
+impl PublicKeyData for ConstantSignature<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0.der_bytes()
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        self.0.algorithm()
+    }
+}
+
+impl SigningKey for ConstantSignature<'_> {
+    fn sign(&self, _: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        // The DER sequence of the integers 1 and 1.
+        Ok(vec![0x30, 6, 2, 1, 1, 2, 1, 1])
     }
 }
 

@@ -7,6 +7,7 @@
 mod ca;
 mod ca_signed;
 mod credentials;
+mod secret;
 mod signer;
 mod token;
 
@@ -22,6 +23,8 @@ use crate::core::{
 pub use ca::{Ca, VALID_FOR, key_digest};
 pub use ca_signed::{CaSigned, Statement};
 pub use credentials::{Anchors, Credentials, NodeKey, PrivateKey};
+#[doc(hidden)]
+pub use secret::{SecretError, SharedSecrets};
 pub use signer::{NodeSigner, signature_checks};
 pub use token::{JoinToken, TokenError, secrets_match};
 

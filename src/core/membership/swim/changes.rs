@@ -209,6 +209,7 @@ impl Swim {
             before,
             after,
             alternates_with,
+            was_hidden,
         } = self.table.set(now, update);
         let node = after.identity.node;
         let claim = self.suspicions.claim((after.identity, after.incarnation));
@@ -219,8 +220,10 @@ impl Swim {
             is_removed: self.table.is_removed(node),
             asked_on_stream: self.probe_stats.was_stream_pinged(node),
         };
-        self.history
-            .record_change(now, before.as_ref(), &after, &source);
+        if !self.table.is_hidden(node) {
+            let listed = before.as_ref().filter(|_| !was_hidden);
+            self.history.record_change(now, listed, &after, &source);
+        }
         if let Some(before) = before.as_ref().filter(|_| self.adapts_to_overload) {
             self.slow_members
                 .record_change(now, before, &after, &self.config);
@@ -296,11 +299,25 @@ impl Swim {
     pub(super) fn remove_departed(&mut self, now: Instant) {
         let memory = self.config.remember_left_for;
         for identity in self.table.expired_members(now, memory) {
+            if !self.table.is_hidden(identity.node) {
+                self.history.record_expired(now, identity);
+            }
             self.foca.forget(identity);
             self.table.remove(identity.node);
-            self.probe_stats.forget(identity.node);
-            self.slow_members.forget(identity.node);
+            self.forget(identity.node);
+        }
+        for identity in self.table.hide_departed(now) {
             self.history.record_expired(now, identity);
+            self.forget(identity.node);
+        }
+    }
+
+    /// Releases the state of a member that is no longer listed.
+    fn forget(&mut self, node: NodeId) {
+        self.probe_stats.forget(node);
+        self.slow_members.forget(node);
+        if self.table.has_shared_secret() {
+            self.forgotten.push(node);
         }
     }
 

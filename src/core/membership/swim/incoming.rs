@@ -179,6 +179,7 @@ impl Swim {
                 .is_some()
         };
         let needs_confirmation = is_confirmable_only_by_member(&known, claim)
+            && !self.is_trusted_leave(claim)
             && !self.table.is_removed(node)
             && !is_claimed()
             && !self.config.mutated.has(Mutation::AcceptIndirectClaims);
@@ -190,6 +191,11 @@ impl Swim {
             self.probe.request_stream_ping(node);
         }
         needs_confirmation
+    }
+
+    /// With a shared secret, a certificate proves no more than a datagram. So a node can stop as soon as it has sent its leave.
+    fn is_trusted_leave(&self, claim: &MemberUpdate) -> bool {
+        claim.state == MemberStatus::Left && self.table.has_shared_secret()
     }
 
     /// Applies the state that a member sent of itself on a stream, if it confirms a claim or is a leave or a new
@@ -234,7 +240,7 @@ impl Swim {
             MemberStatus::Alive | MemberStatus::Suspect => false,
             // A rejoining member itself announces the end of its former identity.
             MemberStatus::Down => from != Some(node),
-            MemberStatus::Left => !self.table.is_removed(node),
+            MemberStatus::Left => !self.table.is_removed(node) && !self.is_trusted_leave(&claim),
         };
         if !is_indirect || self.config.mutated.has(Mutation::AcceptIndirectClaims) {
             return claim;

@@ -15,10 +15,11 @@ use std::{
 use foca::Timer;
 use rand::{SeedableRng, rngs::StdRng};
 
-use self::changes::UpdateContext;
+use self::changes::{PUSH_MEMBERS_MAX, UpdateContext};
 use super::{
     ClusterSizeTuning, Identity, MemberHealth, MemberHistory, MemberStatus, MemberUpdate,
     MembershipConfig, MembershipError, MembershipEvent, MembershipStats, OutgoingRecord,
+    SwimMember,
     contact::Contact,
     direct_confirmation::PendingConfirmations,
     foca_adapter::FocaAdapter,
@@ -79,6 +80,8 @@ pub(super) struct Swim {
     outbox: Outbox,
     pushes: PushBatch,
     events: VecDeque<MembershipEvent>,
+    /// See [`Self::poll_forgotten`].
+    forgotten: Vec<NodeId>,
     probe: CurrentProbe,
     probe_stats: ProbeStats,
     neighbours: RingNeighbours,
@@ -120,6 +123,7 @@ impl Swim {
             history: TransitionLog::new(first_revision(identity.node, identity.boot, seed)),
             timers: TimerQueue::new(),
             events: VecDeque::new(),
+            forgotten: Vec::new(),
             probe: CurrentProbe::default(),
             probe_stats: ProbeStats::default(),
             neighbours: RingNeighbours::default(),
@@ -285,6 +289,34 @@ impl Swim {
         if !self.contact.has_answer() {
             self.announce(now);
         }
+    }
+
+    /// Applies the member list of a node that may belong to another group, and sends each group the members of the other one.
+    pub(super) fn merge_list(&mut self, now: Instant, from: NodeId, members: Vec<MemberUpdate>) {
+        let alive = members.iter().filter(|member| member.state.is_alive());
+        let listed: BTreeSet<NodeId> = alive.map(|member| member.identity.node).collect();
+        let own_group = self.table.alive().map(SwimMember::to_update);
+        let unlisted: Vec<MemberUpdate> = own_group
+            .filter(|member| !listed.contains(&member.identity.node))
+            .collect();
+        if unlisted.is_empty() || self.own.has_left {
+            return self.apply_list(now, members);
+        }
+        self.apply_updates(now, Some(from), members);
+        if let Some(peer) = self.table.member(from).map(|member| member.identity) {
+            for chunk in unlisted.chunks(PUSH_MEMBERS_MAX) {
+                self.outbox.send_members(now, &mut self.rng, peer, chunk);
+            }
+        }
+    }
+
+    pub(super) fn use_shared_secret(&mut self) {
+        self.table.use_shared_secret();
+    }
+
+    /// Returns the next member that is no longer listed, in a cluster with a shared secret.
+    pub(super) fn poll_forgotten(&mut self) -> Option<NodeId> {
+        self.forgotten.pop()
     }
 
     /// Announces this node to a member that has just become reachable.

@@ -140,6 +140,8 @@ pub(crate) struct LogStore {
     new_entries: VecDeque<NewEntry>,
     /// New log entries of this node that other nodes must not receive yet, and the end of that time.
     held: Option<(Vec<NewEntry>, Option<Instant>)>,
+    /// See [`Self::is_passed_on`].
+    pub(crate) passes_on_only_live_owners: bool,
     pub(crate) rejections: RejectCounters,
     pub(crate) stats: LogStats,
 }
@@ -168,6 +170,7 @@ impl LogStore {
             changes: ChangeQueue::new(me),
             new_entries: VecDeque::new(),
             held: None,
+            passes_on_only_live_owners: false,
             rejections: RejectCounters::default(),
             stats: LogStats::default(),
             config,

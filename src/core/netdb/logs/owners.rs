@@ -254,6 +254,22 @@ impl Owners {
         self.mark_expired(node);
     }
 
+    /// Expires the logs of an owner before the end of the retention. Returns `false` if it is alive or unknown.
+    pub(crate) fn mark_forgotten(&mut self, node: NodeId) -> bool {
+        let owner = self.owners.get_mut(&node);
+        let owner = owner.filter(|owner| owner.life != Liveness::Alive);
+        owner.map(|owner| owner.forgotten = true).is_some()
+    }
+
+    /// Removes an owner that has no logs any more.
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        self.end_retention(node);
+        self.unknown.remove(&node);
+        self.explicit_only.remove(&node);
+        self.expired.remove(&node);
+        self.owners.remove(&node);
+    }
+
     /// Returns whether a node is down, and has only the logs of this boot.
     pub(crate) fn is_down_with(&self, node: NodeId, boot: Boot) -> bool {
         self.owners.get(&node).is_some_and(|owner| {

@@ -128,6 +128,10 @@ impl Verifier {
         self.keys.clear();
     }
 
+    pub(crate) fn forget_key(&mut self, owner: NodeId) {
+        self.keys.remove(&owner);
+    }
+
     /// Signs a head, if this node may sign for the owner of the log.
     pub(crate) fn sign(&self, log: &LogId, head: LogHead) -> Option<SignedHead> {
         let signature = self.signer.sign(log.owner, &head.signed_bytes(log))?;

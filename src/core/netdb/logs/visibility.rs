@@ -94,6 +94,21 @@ impl LogStore {
         self.forget_member(node, RemovalReason::OwnerLeft);
     }
 
+    /// Returns whether a sync may contain a log. Each receiver begins the retention again, so a cluster whose nodes are all replaced
+    /// within that time would otherwise keep the logs of all its former members.
+    pub(crate) fn is_passed_on(&self, log: &LogId) -> bool {
+        !self.passes_on_only_live_owners || self.owners.is_alive(log.owner)
+    }
+
+    /// Drops all state of an owner that has been gone for long.
+    pub(crate) fn forget_owner(&mut self, node: NodeId) {
+        if self.owners.mark_forgotten(node) {
+            self.forget_member(node, RemovalReason::OwnerDown);
+            self.owners.remove(node);
+            self.verifier.forget_key(node);
+        }
+    }
+
     fn forget_member(&mut self, node: NodeId, reason: RemovalReason) {
         self.acks.forget_node(node);
         self.ready_heads.remove(&node);

@@ -35,6 +35,8 @@ const ROUNDS_PER_STEP: u32 = 3;
 #[derive(Debug)]
 pub(super) struct InitialSync {
     since: Instant,
+    /// The end of the time in which only synced peers are accepted; `None` while the node searches its seeds.
+    late_at: Option<Instant>,
     /// Ring distance up to which members were asked on streams.
     asked_to: usize,
     /// When to ask the nearest members again, the rounds that remain, and the rounds since the last stream request. A
@@ -58,7 +60,7 @@ impl InitialSync {
 
     /// Returns whether the time has passed in which only synced peers are accepted.
     fn is_late(&self, now: Instant) -> bool {
-        self.since + ACCEPT_UNSYNCED_AFTER <= now
+        self.late_at.is_some_and(|at| at <= now)
     }
 }
 
@@ -73,6 +75,7 @@ impl AntiEntropy {
         self.states.insert(network, SyncState::Syncing);
         let joining = InitialSync {
             since: now,
+            late_at: (!self.is_searching).then_some(now + ACCEPT_UNSYNCED_AFTER),
             asked_to: 1,
             hedge_at: now + self.hedge_after(parts, network).0,
             hedges_left: HEDGES_MAX * ROUND_WEIGHT,
@@ -82,6 +85,31 @@ impl AntiEntropy {
             missing: BucketSet::whole(),
         };
         self.initial.insert(network, joining);
+    }
+
+    /// Accepts only synced peers until [`Self::end_search`]. A node that has never met a peer is not synced any more.
+    pub(crate) fn begin_search(&mut self, parts: &mut SyncContext<'_>, now: Instant) {
+        self.is_searching = true;
+        if !self.is_compared(NetworkId::CLUSTER) {
+            for network in parts.store.networks() {
+                self.set_state(network, SyncState::Syncing);
+                self.begin_initial_sync(parts, now, network);
+            }
+        }
+    }
+
+    /// Ends the search for members. A node that has found none is synced at once.
+    pub(crate) fn end_search(&mut self, store: &LogStore, now: Instant) {
+        self.is_searching = false;
+        for joining in self.initial.values_mut() {
+            let late_at = now.max(joining.since + ACCEPT_UNSYNCED_AFTER);
+            joining.late_at.get_or_insert(late_at);
+        }
+        if !store.owners().has_other_writer(NetworkId::CLUSTER) {
+            for network in store.networks() {
+                self.set_state(network, SyncState::Synced);
+            }
+        }
     }
 
     /// Starts the initial sync of a network, and requests a share of it from each ring neighbour.
@@ -233,9 +261,9 @@ impl AntiEntropy {
         let accepts_unsynced = joining.is_late(now)
             && knows_members
             && joining.synced_peer.is_none()
-            && !self
-                .client
-                .has_call_before(joining.since + ACCEPT_UNSYNCED_AFTER, network);
+            && joining
+                .late_at
+                .is_some_and(|at| !self.client.has_call_before(at, network));
         if synced || accepts_unsynced {
             joining.missing.subtract(part);
             if joining.missing.is_empty() {

@@ -62,6 +62,8 @@ pub(crate) struct AntiEntropy {
     initial: BTreeMap<NetworkId, InitialSync>,
     /// The networks that were synced with a peer at least once.
     compared: BTreeSet<NetworkId>,
+    /// Whether the node still searches its seeds for a synced member.
+    is_searching: bool,
     client: SyncClient,
     differences: Differences,
     rounds: DigestRounds,
@@ -75,6 +77,7 @@ impl AntiEntropy {
             changed: VecDeque::new(),
             initial: BTreeMap::new(),
             compared: BTreeSet::new(),
+            is_searching: false,
             client: SyncClient::default(),
             differences: Differences::default(),
             rounds: DigestRounds::default(),
@@ -92,6 +95,10 @@ impl AntiEntropy {
 
     pub(crate) fn is_synced(&self, network: NetworkId) -> bool {
         self.states.get(&network) == Some(&SyncState::Synced)
+    }
+
+    pub(crate) fn is_searching(&self) -> bool {
+        self.is_searching
     }
 
     pub(crate) fn is_compared(&self, network: NetworkId) -> bool {

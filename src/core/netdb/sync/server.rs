@@ -31,21 +31,25 @@ pub(crate) fn answer(
     synced: bool,
 ) -> Result<SyncResponse, RejectReason> {
     let SyncRequest { network, ask } = request;
-    if let SyncQuery::Fetch(fetch) = &ask {
-        sign_heads(store, network, &fetch.scope);
-    }
-    let answer = match (store.replica_mut(network), ask) {
-        (None, _) => SyncResult::NotCarried,
-        (Some(replica), SyncQuery::Buckets(sums)) => {
-            SyncResult::Differs(differing_buckets(replica, &sums)?)
+
+    let answer = match ask {
+        SyncQuery::Buckets(sums) => {
+            let replica = store.replica_mut(network);
+            replica.map(|replica| differing_buckets(replica, &sums).map(SyncResult::Differs))
         }
-        (Some(replica), SyncQuery::Parts(buckets)) => {
-            SyncResult::Differs(differing_parts(replica, &buckets)?)
+        SyncQuery::Parts(buckets) => {
+            let replica = store.replica_mut(network);
+            replica.map(|replica| differing_parts(replica, &buckets).map(SyncResult::Differs))
         }
-        (Some(replica), SyncQuery::Fetch(fetch)) => {
-            SyncResult::Deltas(deltas(config, replica, &fetch, synced)?)
+        SyncQuery::Fetch(fetch) => {
+            sign_heads(store, network, &fetch.scope);
+            let replica = store.replica(network);
+            replica.map(|replica| {
+                deltas(config, store, replica, &fetch, synced).map(SyncResult::Deltas)
+            })
         }
     };
+    let answer = answer.transpose()?.unwrap_or(SyncResult::NotCarried);
     Ok(SyncResponse { network, answer })
 }
 
@@ -90,6 +94,7 @@ fn differing_parts(
 
 fn deltas(
     config: &NetDbConfig,
+    store: &LogStore,
     replica: &Replica,
     fetch: &Fetch,
     synced: bool,
@@ -114,6 +119,7 @@ fn deltas(
     for log in replica
         .logs_in(&fetch.scope, fetch.from)
         .take_while(in_range)
+        .filter(|log| store.is_passed_on(&log.id))
     {
         let theirs = asked.get(&log.id).copied();
         let has = theirs.map_or((0, 0), |theirs| (theirs.through, theirs.floor));

@@ -377,6 +377,11 @@ impl Opener {
         self.keyring = keyring;
     }
 
+    /// Forgets the keys and the replay window of a sender that has been gone for long.
+    pub(crate) fn forget(&mut self, sender: NodeId) {
+        self.senders.remove(&sender);
+    }
+
     /// Returns the number of dropped datagrams by reason.
     pub fn rejections(&self) -> &Rejections {
         &self.rejections

@@ -1,0 +1,64 @@
+//! A node of a cluster with a shared secret. No leader admits or removes its members: the program finds them at the addresses of its
+//! seeds, and the node forgets those that stay away.
+
+use super::Node;
+use crate::{
+    membership::MemberUpdate,
+    model::{NodeId, Now},
+    wire::versions::OLDEST_WITH_SECRET,
+};
+
+/// Number of members that come up in one message when two groups meet.
+const MERGED_MIN: usize = 4;
+
+impl Node {
+    /// States that the cluster has a shared secret. Call it before any other input.
+    #[doc(hidden)]
+    pub fn use_shared_secret(&mut self) {
+        self.versions.set_oldest(OLDEST_WITH_SECRET);
+        self.membership.use_shared_secret();
+        self.netdb.pass_on_only_live_owners();
+    }
+
+    /// Called before the program asks its seeds. Until [`Self::end_search`], only a synced member completes the tables of a node that
+    /// has never met a peer.
+    #[doc(hidden)]
+    pub fn begin_search(&mut self, now: Now) {
+        self.netdb.begin_search(now.instant);
+        self.process_outputs(now);
+    }
+
+    /// Called when each seed address is a member, or has had its time to answer.
+    #[doc(hidden)]
+    pub fn end_search(&mut self, now: Now) {
+        self.netdb.end_search(now.instant);
+        self.process_outputs(now);
+    }
+
+    /// Applies the member list of the node at a seed address, and fetches its entries.
+    #[doc(hidden)]
+    pub fn meet(&mut self, now: Now, seed: NodeId, members: Vec<MemberUpdate>) {
+        self.membership.merge(now.instant, seed, members);
+        self.member_lists.request_soon(now.instant);
+        self.process_outputs(now);
+        self.netdb.sync_with_seed(now.instant, seed);
+    }
+
+    /// Requests member lists if two groups seem to meet. Gossip alone would leave some of so many members out for long.
+    pub(super) fn follow_merge(&mut self, now: Now, new_members: usize) {
+        if new_members >= MERGED_MIN && self.membership.has_shared_secret() {
+            self.member_lists.request_soon(now.instant);
+        }
+    }
+
+    /// Releases the state of the members that are no longer listed.
+    pub(super) fn forget_departed(&mut self, now: Now) {
+        while let Some(node) = self.membership.poll_forgotten() {
+            self.opener.forget(node);
+            self.versions.forget(node);
+            self.udp_paths.forget(node);
+            self.netdb.forget_owner(node);
+            self.paths.remove(now.instant, &self.membership, node);
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The requests of the search for members, in a cluster with a shared secret.
+
+use std::net::SocketAddr;
+
+use super::handle::{Handle, PutError, Stopped};
+use crate::core::{
+    membership::MemberUpdate,
+    model::{NetworkId, NodeId},
+};
+
+impl Handle {
+    /// Prepares the node of a cluster with a shared secret: it carries the built-in network, and begins its search.
+    #[doc(hidden)]
+    pub async fn use_shared_secret(&self) -> Result<(), PutError> {
+        self.ask(|node, now| {
+            node.use_shared_secret();
+            node.begin_search(now);
+        })
+        .await?;
+        self.attach_listed(NetworkId::BUILT_IN).await
+    }
+
+    /// See [`Node::begin_search`](crate::core::node::Node::begin_search).
+    #[doc(hidden)]
+    pub async fn begin_search(&self) -> Result<(), Stopped> {
+        self.ask(|node, now| node.begin_search(now)).await
+    }
+
+    /// See [`Node::end_search`](crate::core::node::Node::end_search).
+    #[doc(hidden)]
+    pub async fn end_search(&self) -> Result<(), Stopped> {
+        self.ask(|node, now| node.end_search(now)).await
+    }
+
+    /// See [`Node::meet`](crate::core::node::Node::meet).
+    #[doc(hidden)]
+    pub async fn meet(&self, seed: NodeId, members: Vec<MemberUpdate>) -> Result<(), Stopped> {
+        self.ask(move |node, now| node.meet(now, seed, members))
+            .await
+    }
+
+    /// Returns whether another member with this address is alive.
+    #[doc(hidden)]
+    pub async fn has_live_member_at(&self, address: SocketAddr) -> Result<bool, Stopped> {
+        self.ask(move |node, _| {
+            let mut members = node.membership().members();
+            members.any(|member| member.identity.addr == address && member.state.is_alive())
+        })
+        .await
+    }
+
+    /// Returns whether another member is alive.
+    #[doc(hidden)]
+    pub async fn is_alive(&self, member: NodeId) -> Result<bool, Stopped> {
+        self.ask(move |node, _| node.membership().is_alive(member))
+            .await
+    }
+}
