@@ -46,3 +46,14 @@ tests:
           - { labels: '{alertname="WeftSubnetAlmostFull"}', value: 1 }
           - { labels: '{alertname="WeftCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="WeftInvalidMessages"}', value: 1 }
+  # A cluster from a secret has no leader, and lists crashed replicas for a while.
+  - interval: 1m
+    input_series:
+      - series: weft_has_allocator{job="weft",instance="n1"}
+        values: "0x40"
+      - series: weft_members{state="down",job="weft",instance="n1"}
+        values: "2x40"
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 40m
+        exp_samples: []

@@ -27,7 +27,7 @@ groups:
           summary: "Hosts with containers and without a daemon: {{ $value }}"
           description: "`weft members` shows when their containers are disconnected. Start the daemon, or run `weft node rm`."
       - alert: WeftMemberDown
-        expr: max by (job) (weft_members{state="down"}) > 0
+        expr: max by (job) (weft_members{state="down"} unless ignoring (state) weft_has_allocator == 0) > 0
         for: 10m
         labels:
           severity: warning

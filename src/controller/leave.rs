@@ -32,7 +32,12 @@ impl Controller {
     /// The leave of a node without a data directory, which is about to stop. It is never refused.
     #[doc(hidden)]
     pub async fn leave_as_ephemeral(&self) -> Result<(), ControllerError> {
-        Ok(self.ephemeral.leave().await?)
+        if self.context.has_allocator() {
+            self.ephemeral.leave().await?;
+        }
+        self.parts.handle.leave().await?;
+        // The event loop sends the messages before it answers again.
+        Ok(self.parts.handle.now().await.map(drop)?)
     }
 
     /// Waits until this node has left the cluster.
@@ -51,8 +56,9 @@ impl Controller {
         let members = self.parts.handle.members().await?;
         let mut others = members.iter().filter(|member| member.node != node);
         self.trust.removal.mark_leaving();
-        let mut is_removed = false;
-        if !force || others.any(|member| member.state.is_alive()) {
+        let has_allocator = self.context.has_allocator();
+        let mut is_removed = !has_allocator;
+        if has_allocator && (!force || others.any(|member| member.state.is_alive())) {
             // Without a leader, this would only delay the leave.
             if self.parts.raft.leader().is_some() {
                 self.addresses.return_all().await?;

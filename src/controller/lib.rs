@@ -77,6 +77,8 @@ pub use bench::{
 };
 pub use cluster::bench::{BENCH_NETWORK, BenchKind, BenchPlan};
 pub use cluster::error::is_removal_error;
+#[doc(hidden)]
+pub use context::barrier::BUILT_IN_CAPABILITY;
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use context::faults::Faults;
 #[doc(hidden)]
@@ -272,7 +274,7 @@ impl Controller {
             &host_guard,
             &features,
         );
-        let tables = NetworkTables::new(&parts, &context, &locks, &removals, &endpoints);
+        let tables = NetworkTables::new(&parts, &context, &locks, &removals, &members, &endpoints);
         let reachability = PeerReachability::new(&parts, &context);
         let engine = EngineEndpoints::new(
             &parts, &context, &locks, &publisher, &ipam, &addresses, &networks, &endpoints,

@@ -68,6 +68,7 @@ impl Controller {
         &self,
         addresses: &[SocketAddr],
     ) -> Result<AddedMember, AddMemberError> {
+        self.context.require_tokens()?;
         self.invitations
             .add_member(addresses, Arc::new(self.clone()))
             .await

@@ -45,10 +45,17 @@ impl Controller {
             // The comparison with the leader's state needs these.
             self.members.clone().follow_leader().boxed(),
             self.trust.removal.clone().follow_removed().boxed(),
-            self.trust.keys.clone().ask_for_keys().boxed(),
-            Restores::clone(&self.restores).run().boxed(),
         ];
-        for task in early {
+        let with_allocator = self.context.has_allocator().then(|| {
+            [
+                self.trust.keys.clone().ask_for_keys().boxed(),
+                Restores::clone(&self.restores).run().boxed(),
+            ]
+        });
+        for task in early
+            .into_iter()
+            .chain(with_allocator.into_iter().flatten())
+        {
             monitor.spawn_on(&mut tasks, task);
         }
         let mut routes = Default::default();
@@ -75,13 +82,7 @@ impl Controller {
                 .boxed(),
             self.publisher.clone().retry_removals().boxed(),
             self.tables.expiry.clone().run().boxed(),
-            self.ephemeral.clone().run().boxed(),
-            self.trust.keys.clone().follow_keys().boxed(),
-            self.trust.authorities.clone().lead_ca_rotation().boxed(),
-            self.trust.keys.clone().rotate_when_due().boxed(),
-            self.trust.certificates.clone().renew_when_due().boxed(),
             self.addresses.clone().return_leases().boxed(),
-            Restores::clone(&self.restores).follow_received().boxed(),
             self.networks.clone().follow_routes(routes).boxed(),
             self.drivers.clone().log_dataplane_warnings().boxed(),
             self.drivers.clone().check_plugins().boxed(),
@@ -100,7 +101,21 @@ impl Controller {
             self.bench.clone().supervise_networks().boxed(),
             self.bench.clone().supervise_leaderless().boxed(),
         ];
-        for task in background {
+        let with_allocator = self.context.has_allocator().then(|| {
+            [
+                self.tables.clone().follow_built_in().boxed(),
+                self.ephemeral.clone().run().boxed(),
+                self.trust.keys.clone().follow_keys().boxed(),
+                self.trust.authorities.clone().lead_ca_rotation().boxed(),
+                self.trust.keys.clone().rotate_when_due().boxed(),
+                self.trust.certificates.clone().renew_when_due().boxed(),
+                Restores::clone(&self.restores).follow_received().boxed(),
+            ]
+        });
+        for task in background
+            .into_iter()
+            .chain(with_allocator.into_iter().flatten())
+        {
             monitor.spawn_on(&mut tasks, task);
         }
         let outcome = tokio::select! {
@@ -169,7 +184,7 @@ impl Controller {
             Ok(endpoints.chain(entries).collect::<BTreeSet<_>>())
         });
         let networks = networks.await?;
-        if !networks.is_empty() {
+        if !networks.is_empty() && self.context.has_allocator() {
             // A rollback of the leader may be undetected. Without the list, a node still serves its own entries.
             let listed = timeout(LIST_WITHIN, self.context.until_listed(&networks));
             let ((), _) = tokio::join!(self.restores.until_compared(), listed);
@@ -206,7 +221,7 @@ impl Controller {
         }
         let handle = &self.parts.handle;
         if !entries.is_empty() {
-            handle.attach_listed(network).await?;
+            self.context.attach(network).await?;
         }
         for part in entries.chunks(RESTORED_AT_ONCE) {
             let mut part = part.to_vec();

@@ -163,6 +163,10 @@ impl StatusReporter {
         let warnings = warnings.into_iter().map(NodeFault::text).collect();
         let overlay = self.registry.driver(&overlay);
         let health = overlay.and_then(|driver| driver.dataplane_health());
+        // Without networks, a host needs no data plane.
+        let health = health.filter(|health| {
+            self.context.has_allocator() || !matches!(health, DataplaneHealth::Unavailable { .. })
+        });
         let engine = self.engine.state();
         let view = StatusView {
             node: self.context.node(),

@@ -174,7 +174,8 @@ impl Access {
     }
 
     async fn follow_advertised(&self, handle: &Handle) -> Result<(), Stopped> {
-        let mut changed = handle.members_changed();
+        // Also reports a member that is no longer listed.
+        let mut changed = handle.transitions_changed();
         loop {
             let members = handle.member_states().await?.into_iter();
             let addresses = members.map(|member| member.identity.addr.ip().to_canonical());

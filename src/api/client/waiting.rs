@@ -88,10 +88,10 @@ impl Client {
 }
 
 fn reason(status: &Status, usual: &str) -> String {
-    match (status.leader, status.problems.first()) {
-        (None, _) => format!("{usual}; the cluster has no leader"),
-        (Some(_), Some(problem)) => format!("{usual}; {problem}"),
-        (Some(_), None) => usual.to_owned(),
+    match status.problems.first() {
+        _ if status.lacks_leader() => format!("{usual}; the cluster has no leader"),
+        Some(problem) => format!("{usual}; {problem}"),
+        None => usual.to_owned(),
     }
 }
 

@@ -113,8 +113,8 @@ fn allocator_code(error: &AllocatorError) -> Code {
         | AllocatorError::IdTaken { .. }
         | AllocatorError::NotItsKey(_) => Code::NameTaken,
         AllocatorError::LeasesNotReported(_) => Code::NotReady,
-        AllocatorError::NotInitialised
-        | AllocatorError::AlreadyInitialised
+        AllocatorError::NotInitialised => Code::NoLeader,
+        AllocatorError::AlreadyInitialised
         | AllocatorError::NoSuchBlock { .. }
         | AllocatorError::NoSuchKey(_)
         | AllocatorError::AuthoritiesChanged

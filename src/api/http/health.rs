@@ -53,7 +53,7 @@ pub(super) async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure
     if !status.ready {
         return Err(Failure::new(Code::NotReady, "the node is starting"));
     }
-    if status.leader.is_none() {
+    if status.lacks_leader() {
         return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
     }
     if let Some(problem) = api.controller.check_leader().await? {

@@ -89,13 +89,16 @@ fn record(status: &Status) {
         gauge!("weft_certificate_expiry_timestamp_seconds").set(certificate.expires as f64);
     }
     gauge!("weft_ready").set(f64::from(u8::from(status.ready)));
-    gauge!("weft_has_leader").set(f64::from(u8::from(status.leader.is_some())));
-    gauge!("weft_leads").set(f64::from(u8::from(status.leader == Some(status.node))));
+
     gauge!("weft_disk_full").set(f64::from(u8::from(status.disk.full)));
     gauge!("weft_uptime_seconds").set(status.uptime_ms as f64 / 1_000.0);
-    gauge!("weft_raft_term").set(status.raft.term as f64);
-    gauge!("weft_raft_applied").set(status.raft.applied as f64);
-    gauge!("weft_raft_voters").set(status.raft.voters.len() as f64);
+    if status.has_allocator() {
+        gauge!("weft_has_leader").set(f64::from(u8::from(status.leader.is_some())));
+        gauge!("weft_leads").set(f64::from(u8::from(status.leader == Some(status.node))));
+        gauge!("weft_raft_term").set(status.raft.term as f64);
+        gauge!("weft_raft_applied").set(status.raft.applied as f64);
+        gauge!("weft_raft_voters").set(status.raft.voters.len() as f64);
+    }
     gauge!("weft_members", "state" => "alive").set(status.members.alive as f64);
     gauge!("weft_members", "state" => "suspect").set(status.members.suspect as f64);
     gauge!("weft_members", "state" => "down").set(status.members.down as f64);

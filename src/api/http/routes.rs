@@ -29,8 +29,9 @@ use super::{
     route_table::Routes,
     transitions::{self, ExtendedMemberEvent, ExtendedMemberQuery},
     types::{
-        CreateNetwork, Driver, Endpoint, Leave, Left, ListedNetwork, Network, NetworkDetail,
-        PluginInfo, RotateToken, Status, Token, UpdateNetwork, UpdatedNetwork, WaitQuery,
+        CreateNetwork, Driver, Endpoint, HAS_ALLOCATOR, Leave, Left, ListedNetwork, Network,
+        NetworkDetail, PluginInfo, RotateToken, Status, Token, UpdateNetwork, UpdatedNetwork,
+        WaitQuery,
     },
     views::{self, NameIndex},
 };
@@ -156,6 +157,13 @@ impl Api {
     pub(super) async fn show_status(&self) -> Result<Status, Failure> {
         let (view, members) = self.controller.status_with_members().await?;
         let mut status = views::status(view, &members, &self.tls.stats())?;
+        let has_allocator = self.controller.context.has_allocator();
+        status
+            .counters
+            .insert(HAS_ALLOCATOR.to_owned(), has_allocator.into());
+        if !has_allocator {
+            "none".clone_into(&mut status.raft.role);
+        }
         status.dns = self.dns;
         status.names = self.controller.sandbox_dns.status(self.dns);
         let wait = self.controller.members.voters_wait();
@@ -343,7 +351,7 @@ pub(super) async fn leave(
     let attempt = api.controller.trust.removal.begin_leave().await;
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
-    if !requested.force && others == 0 {
+    if !requested.force && others == 0 && status.has_allocator() {
         let message = match status.members.down {
             0 => {
                 "this is the last live member, so the cluster would no longer exist: to leave anyway, use --force"
@@ -355,7 +363,8 @@ pub(super) async fn leave(
         return Err(Failure::new(Code::LastMember, message));
     }
     // The release of the vote waits for a leader.
-    let needs_release = others > 0 && (status.leader.is_some() || !requested.force);
+    let needs_release =
+        others > 0 && status.has_allocator() && (status.leader.is_some() || !requested.force);
     if needs_release
         && let Err(needed) = api.controller.members.release_vote().await
         && !requested.force

@@ -102,6 +102,22 @@ pub struct Status {
     pub counters: BTreeMap<String, u64>,
 }
 
+/// The key of [`Status::has_allocator`] among the counters. The released struct cannot get a field.
+pub(super) const HAS_ALLOCATOR: &str = "has_allocator";
+
+impl Status {
+    /// Returns whether the cluster has an allocator. One that was formed from a secret has none, and needs no leader.
+    pub fn has_allocator(&self) -> bool {
+        self.counters.get(HAS_ALLOCATOR) != Some(&0)
+    }
+
+    /// Returns whether the cluster needs a leader, and this node knows none.
+    #[doc(hidden)]
+    pub fn lacks_leader(&self) -> bool {
+        self.has_allocator() && self.leader.is_none()
+    }
+}
+
 /// Comparison of a node's clock with those of other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClockStatus {

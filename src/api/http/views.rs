@@ -110,7 +110,9 @@ fn network_counts(setups: &BTreeMap<NetworkId, Setup>) -> NetworkCounts {
 fn sync_counts(states: &[(NetworkId, SyncState)]) -> SyncCounts {
     let mut counts = SyncCounts::default();
     let carried = states.iter();
-    for (_, state) in carried.filter(|(network, _)| *network != NetworkId::CLUSTER) {
+    for (_, state) in
+        carried.filter(|(network, _)| ![NetworkId::CLUSTER, NetworkId::BUILT_IN].contains(network))
+    {
         match state {
             SyncState::Syncing => counts.syncing += 1,
             SyncState::Synced => counts.synced += 1,

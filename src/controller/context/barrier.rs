@@ -8,13 +8,15 @@ use weft_core::{
     model::{Generation, Name, NetworkId, NodeId},
     netdb::BarrierResult,
     node::PropagationDelays,
-    tables::NODES,
+    tables::{CAPABILITIES, NODES},
 };
 
 use crate::{Context, ControllerError};
 
 /// Interval at which a barrier is repeated while members have not attached, or too few are alive.
 const REPEAT_EVERY: Duration = Duration::from_millis(50);
+/// The capability of nodes that carry the built-in network.
+pub const BUILT_IN_CAPABILITY: &str = "cluster-tables";
 
 /// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -109,7 +111,7 @@ impl Context {
             let lacking = live
                 .map(|(node, _)| node)
                 .filter(|node| *node != self.node && !confirmed.contains(node));
-            let lacking: Vec<NodeId> = lacking.collect();
+            let lacking = self.carriers(network, lacking.collect()).await?;
             applied.applied = lacking.is_empty();
             if (applied.applied && confirmed.len() >= min_nodes) || left().is_zero() {
                 applied.lacking = self.lagging_members(lacking).await?;
@@ -117,6 +119,24 @@ impl Context {
             }
             tokio::time::sleep(REPEAT_EVERY.min(left())).await;
         }
+    }
+
+    /// Leaves out the nodes whose release does not know a network.
+    async fn carriers(
+        &self,
+        network: NetworkId,
+        mut nodes: Vec<NodeId>,
+    ) -> Result<Vec<NodeId>, ControllerError> {
+        if network == NetworkId::BUILT_IN && !nodes.is_empty() {
+            let published = self.handle.records(CAPABILITIES, &nodes).await?;
+            let is_built_in = |name: &Name| name.as_str() == BUILT_IN_CAPABILITY;
+            nodes.retain(|node| {
+                published
+                    .get(node)
+                    .is_none_or(|record| record.capabilities.iter().any(is_built_in))
+            });
+        }
+        Ok(nodes)
     }
 
     /// Waits for all earlier changes. While a removal is still pending, no member counts as up to date.
@@ -176,6 +196,7 @@ impl Context {
     /// Asks the leader for the committed position, and waits at most `limit` until this node has applied it. Later reads are at
     /// least as fresh.
     pub async fn confirm(&self, limit: Duration) -> Result<Freshness, ControllerError> {
+        self.require_allocator()?;
         let (raft, handle) = (&self.raft, &self.handle);
         let confirmed = raft.confirmed().await;
         let agreed = confirmed.map(|confirmed| confirmed.last_entry_seq);

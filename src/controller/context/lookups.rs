@@ -160,8 +160,11 @@ impl Context {
         }))
     }
 
-    /// Returns the names under which the members were admitted.
+    /// Returns the names under which the members were admitted. Without an allocator, these are the names of the live nodes.
     pub(crate) async fn admitted_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
+        if !self.has_allocator() {
+            return self.node_names().await;
+        }
         let rows = self.handle.rows(MEMBERS).await?.into_iter();
         Ok(rows.map(|row| (row.key, row.record.name)).collect())
     }

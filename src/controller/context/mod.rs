@@ -1,5 +1,6 @@
 //! What all services share: the identity of this node, lookups, the setup state of networks, faults, and the execution of operations.
 
+mod allocator;
 pub(super) mod barrier;
 mod disconnected;
 mod error_names;
@@ -62,6 +63,7 @@ pub struct Context {
     node: NodeId,
     name: Name,
     cluster: ClusterId,
+    has_shared_secret: bool,
     clock: Clock,
     handle: Handle,
     raft: Raft,
@@ -89,6 +91,7 @@ impl Context {
             node: parts.node,
             name: parts.name.clone(),
             cluster: parts.cluster,
+            has_shared_secret: parts.tls.has_shared_secret(),
             clock: parts.clock,
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),

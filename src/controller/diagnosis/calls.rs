@@ -1,7 +1,7 @@
 //! The questions of a diagnosis between members. They are JSON, so that versions can add fields.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_core::{
     diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
+    membership::MemberStatus,
     model::{EndpointId, EndpointRecord, Name, NetworkId, NodeId, Port},
     overlay::ProbeDepth,
     wire::codec,
@@ -163,12 +164,21 @@ impl DiagnosisClient {
         let mut all: AskedMembers = names
             .map(|(node, name)| (node, AskedMember { name, listed: None }))
             .collect();
+        let taken: BTreeSet<Name> = all.values().map(|member| member.name.clone()).collect();
         for listed in self.members.list().await? {
-            // A node that is cut off may not have the list of admitted members.
+            // A node that is cut off may not have the list of admitted members. Without an allocator, a member with a disk should
+            // return, unless another one has taken its name.
+            let is_missing = !self.context.has_allocator()
+                && listed.member.state == MemberStatus::Down
+                && !listed.member.node.is_ephemeral()
+                && listed
+                    .name
+                    .as_ref()
+                    .is_some_and(|name| !taken.contains(name));
             if let Some(name) = listed
                 .name
                 .clone()
-                .filter(|_| listed.member.state.is_alive())
+                .filter(|_| listed.member.state.is_alive() || is_missing)
             {
                 (all.entry(listed.member.node)).or_insert(AskedMember { name, listed: None });
             }

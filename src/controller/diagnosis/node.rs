@@ -264,7 +264,7 @@ impl NodeDoctor {
         findings.extend(hung_engine);
         findings.extend(self.certificate_finding(&view));
         findings.extend(self.file_findings().await?);
-        if view.live_leader(&listed).is_none() {
+        if self.context.has_allocator() && view.live_leader(&listed).is_none() {
             findings.retain(|finding| finding.check != Check::Leader);
             findings.push(missing_leader(&view, &members));
         }
@@ -457,7 +457,12 @@ fn add_states(view: &StatusView, diagnosis: &mut Diagnosis) {
     }
     if (view.dataplane.as_ref()).is_none_or(|it| it.state == DataplaneReadiness::Disabled) {
         for check in [Check::Kernel, Check::Dataplane, Check::Names] {
-            diagnosis.skip(check, "the node runs with --dataplane none");
+            let reason = if view.dataplane.is_some() {
+                "the node runs with --dataplane none"
+            } else {
+                "the node has no data plane"
+            };
+            diagnosis.skip(check, reason);
         }
     }
     if view.docker.is_none() {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::{
     model::{Name, NodeId},
-    tables::{LABELS, MEMBERS},
+    tables::{LABELS, MEMBERS, NODES, TableRecord},
 };
 use weft_store::Store;
-use weft_transport::{RowEvent, Stopped};
+use weft_transport::{RowEvent, Stopped, TableWatcher};
 
 use crate::MemberDirectory;
 
@@ -17,7 +17,7 @@ const REMOVED_MAX: usize = 4_096;
 #[derive(Default)]
 pub(super) struct FormerRecords {
     admitted: BTreeMap<NodeId, Name>,
-    /// Oldest first. These names are stored on disk.
+    /// Oldest first. These names are stored on disk. Without an allocator, they are those of the members that are down or have left.
     removed: Vec<(NodeId, Name)>,
     /// The members that have had labels since the start of this node.
     labelled: BTreeSet<NodeId>,
@@ -25,10 +25,13 @@ pub(super) struct FormerRecords {
 
 impl FormerRecords {
     fn remove(&mut self, node: NodeId) {
-        self.labelled.remove(&node);
+        self.removed.retain(|(removed, _)| *removed != node);
         self.removed.extend(self.admitted.remove_entry(&node));
         if self.removed.len() > REMOVED_MAX {
-            self.removed.remove(0);
+            let (oldest, _) = self.removed.remove(0);
+            if !self.admitted.contains_key(&oldest) {
+                self.labelled.remove(&oldest);
+            }
         }
     }
 }
@@ -48,13 +51,26 @@ impl MemberDirectory {
 
     /// Updates the records until the node stops.
     pub(crate) async fn follow_former_records(self) -> Result<(), Stopped> {
+        if !self.context.has_allocator() {
+            return self
+                .follow_names(self.handle.watch_table(NODES), |record| record.name)
+                .await;
+        }
         match self.store.access(Store::former_names).await {
             Ok(names) => self.former.send_modify(|former| former.removed = names),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the names of removed members, ignored");
             }
         }
-        let mut members = self.handle.watch_table(MEMBERS);
+        self.follow_names(self.handle.watch_table(MEMBERS), |record| record.name)
+            .await
+    }
+
+    async fn follow_names<V: TableRecord>(
+        &self,
+        mut members: TableWatcher<NodeId, V>,
+        name: fn(V) -> Name,
+    ) -> Result<(), Stopped> {
         let mut labels = self.handle.watch_table(LABELS);
         loop {
             let event = tokio::select! {
@@ -67,12 +83,14 @@ impl MemberDirectory {
             };
             if let RowEvent::Removed { key, .. } = event {
                 self.former.send_modify(|former| former.remove(key));
-                self.store_former_names().await;
+                if self.context.has_allocator() {
+                    self.store_former_names().await;
+                }
             } else {
                 let names = event
                     .into_rows()
                     .into_iter()
-                    .map(|row| (row.key, row.record.name));
+                    .map(|row| (row.key, name(row.record)));
                 self.former
                     .send_modify(|former| former.admitted.extend(names));
             }

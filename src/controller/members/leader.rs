@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use weft_core::{
-    model::{LeaderRecord, NetworkId},
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    model::{LeaderRecord, NetworkId, NodeId},
     netdb::RemovalReason,
     tables::LEADER,
 };
@@ -24,6 +25,7 @@ impl MemberDirectory {
     pub(crate) async fn follow_leader(self) -> Result<(), Stopped> {
         let (mut published, mut newest) = (BTreeMap::new(), LeaderRecord::default());
         let mut watcher = self.handle.watch_table(LEADER);
+        let faults = self.context.faults().reporter();
         loop {
             match watcher.next().await? {
                 RowEvent::Snapshot(rows) => {
@@ -43,6 +45,7 @@ impl MemberDirectory {
             if let Some((_, record)) = leader.filter(|(_, record)| record.term >= newest.term) {
                 newest.clone_from(record);
             }
+            faults.report(ephemeral_voters(&newest.voters));
             self.raft.hint(RaftHint {
                 leader: leader.map(|(node, _)| *node),
                 voters: newest.voters.clone(),
@@ -104,4 +107,14 @@ impl MemberDirectory {
             }
         }
     }
+}
+
+/// Returns the warning if the state of the cluster is only in memory.
+fn ephemeral_voters(voters: &[NodeId]) -> Option<NodeFault> {
+    let is_in_memory = !voters.is_empty() && voters.iter().all(|voter| voter.is_ephemeral());
+    is_in_memory.then(|| {
+        let message = "no voter has a data directory, so no node can join any more once most voters were killed";
+        let fault = FaultCode::EphemeralVoters.warning(FaultSubject::ThisNode, message);
+        fault.with_remedy(": ", "give three nodes one, or form a new cluster from a secret, which needs no voters")
+    })
 }

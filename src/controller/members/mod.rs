@@ -4,6 +4,7 @@ mod firewall;
 mod former;
 mod labels;
 mod leader;
+pub(super) mod namesakes;
 pub(super) mod paths;
 pub(super) mod reachability;
 pub(super) mod versions;
@@ -53,6 +54,7 @@ pub struct MemberDirectory {
     /// This node's labels after they were read from disk. Changes need this lock.
     labels: Arc<tokio::sync::Mutex<Option<Labels>>>,
     former: tokio::sync::watch::Sender<former::FormerRecords>,
+    pub(super) namesakes: Arc<namesakes::Namesakes>,
     _path_faults: Arc<paths::PathFaults>,
 }
 
@@ -67,6 +69,7 @@ impl MemberDirectory {
             capabilities: parts.capabilities.as_slice().into(),
             labels: Arc::default(),
             former: tokio::sync::watch::Sender::default(),
+            namesakes: context.faults().register(namesakes::Namesakes::new(parts)),
             _path_faults: (context.faults()).register(paths::PathFaults {
                 handle: parts.handle.clone(),
             }),
@@ -92,7 +95,8 @@ impl MemberDirectory {
             let readiness = self.context.readiness();
             let is_starting = readiness.is_starting(NetworkId::CLUSTER).await?;
             let (members, revision) = self.list_at().await?;
-            if !is_starting || !members.iter().any(lacks_record) {
+            // Without an admission, a new node knows no member before its first sync.
+            if !is_starting || (self.context.has_allocator() && !members.iter().any(lacks_record)) {
                 return Ok((members, revision));
             }
             tokio::time::sleep(CHECK_EVERY).await;

@@ -82,6 +82,7 @@ impl Networks {
     /// Replaces the default pools of the cluster. An address space and family without an entry in `pools` uses the built-in pools
     /// again. Existing networks keep their subnets.
     pub async fn set_default_pools(&self, pools: DefaultPools) -> Result<(), ControllerError> {
+        self.context.require_allocator()?;
         pools.check_ranges()?;
         propose(&self.raft, Action::SetPools(pools)).await.map(drop)
     }

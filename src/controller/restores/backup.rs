@@ -75,6 +75,7 @@ impl Backup {
 impl Restores {
     /// Returns the state of the cluster with all committed changes.
     pub async fn backup(&self) -> Result<Backup, ControllerError> {
+        self.context.require_allocator()?;
         let confirmed = self
             .raft
             .confirmed()

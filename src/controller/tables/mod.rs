@@ -1,5 +1,6 @@
 //! Tables: reading, and entries that users write.
 
+mod built_in;
 mod commit_delay;
 mod expiry;
 pub(super) mod request;
@@ -9,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use weft_core::{
-    model::{Key, NetworkId, NetworkRecord, TableEntry, TableName, Value},
+    model::{Key, NetworkId, TableEntry, TableName, Value},
     netdb::{EntryView, PutMode},
     watch::WatchFilter,
 };
@@ -18,13 +19,15 @@ use weft_transport::{Handle, Watcher};
 use self::{
     expiry::EntryExpiry,
     request::{KeyRange, PutOptions, TableOperation},
-    writer::TableWriter,
+    writer::{TableWriter, WrittenNetwork},
 };
 use super::{
-    Applied, Context, ControllerError, Dependencies, Endpoints, Setup, TableSummary,
+    Applied, Context, ControllerError, Dependencies, Endpoints, MemberDirectory, Setup,
+    TableSummary,
     context::{
         local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
     },
+    members::namesakes::Namesakes,
 };
 
 /// A revision that no history contains. A watch from it begins with a new list.
@@ -37,6 +40,7 @@ pub struct NetworkTables {
     handle: Handle,
     store: LocalStore,
     writer: Arc<TableWriter>,
+    namesakes: Arc<Namesakes>,
     pub(super) expiry: Arc<EntryExpiry>,
     /// The tables of interest of each network's driver. Users cannot write them.
     driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
@@ -50,6 +54,7 @@ impl NetworkTables {
         context: &Context,
         locks: &Arc<NetworkLocks>,
         removals: &Arc<PendingRemovals>,
+        members: &MemberDirectory,
         endpoints: &Endpoints,
     ) -> Self {
         let driver_tables = watch::Sender::default();
@@ -65,6 +70,7 @@ impl NetworkTables {
                 endpoints,
                 driver_tables.subscribe(),
             ),
+            namesakes: members.namesakes.clone(),
             expiry: EntryExpiry::new(parts, context, locks, removals),
             driver_tables,
             unlisted: watch::Sender::default(),
@@ -176,15 +182,16 @@ impl NetworkTables {
     ) -> Result<(), ControllerError> {
         let mode = options.mode;
         let operation = TableOperation::put(entries, options)?;
-        let record = self
+        let written = self
             .writable_network(network, operation.keys(&table))
             .await?;
         let readiness = self.context.readiness();
         match mode {
-            PutMode::Upsert => readiness.wait_during_start(record.id).await?,
-            PutMode::Create | PutMode::Update => readiness.require(record.id, network).await?,
+            PutMode::Upsert => readiness.wait_during_start(written.id()).await?,
+            PutMode::Create | PutMode::Update => readiness.require(written.id(), network).await?,
         }
-        self.writer.write(record, table, operation).await
+        self.namesakes.until_predecessors_are_down().await?;
+        self.writer.write(written, table, operation).await
     }
 
     /// Removes an entry of this node.
@@ -194,10 +201,10 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<(), ControllerError> {
-        let record = self.context.network_or_stored(network).await?;
+        let written = self.network_or_stored(network).await?;
         let removed = self
             .writer
-            .write(record, table.clone(), TableOperation::Remove(key.clone()))
+            .write(written, table.clone(), TableOperation::Remove(key.clone()))
             .await;
         if !matches!(removed, Err(ControllerError::NoSuchEntry)) {
             return removed;
@@ -222,7 +229,7 @@ impl NetworkTables {
         limit: Duration,
         min_nodes: usize,
     ) -> Result<(Applied, usize), ControllerError> {
-        let id = self.context.network_or_stored(network).await?.id;
+        let id = self.network_or_stored(network).await?.id();
         self.context
             .readiness()
             .require_restored(id, network)
@@ -271,12 +278,14 @@ impl NetworkTables {
         &self,
         wanted: &str,
         keys: Vec<(TableName, Key)>,
-    ) -> Result<NetworkRecord, ControllerError> {
-        let record = self.context.network_or_stored(wanted).await?;
-        if self.context.setup(record.id) == Setup::Ready {
-            return Ok(record);
-        }
-        let network = record.clone();
+    ) -> Result<WrittenNetwork, ControllerError> {
+        let found = self.network_or_stored(wanted).await?;
+        let network = match &found {
+            WrittenNetwork::Listed(record) if self.context.setup(record.id) != Setup::Ready => {
+                record.clone()
+            }
+            WrittenNetwork::Listed(_) | WrittenNetwork::BuiltIn => return Ok(found),
+        };
         let is_stored = self.store.access(move |store| {
             let bound = store.bound_network(network.id)?;
             for (table, key) in &keys {
@@ -287,17 +296,28 @@ impl NetworkTables {
             Ok(bound.is_some_and(|bound| bound.is_same(&network)))
         });
         if is_stored.await? {
-            return Ok(record);
+            return Ok(found);
         }
-        self.context.ready_network(wanted).await
+        Ok(WrittenNetwork::Listed(
+            self.context.ready_network(wanted).await?,
+        ))
+    }
+
+    async fn network_or_stored(&self, wanted: &str) -> Result<WrittenNetwork, ControllerError> {
+        if wanted == NetworkId::BUILT_IN_NAME {
+            self.carry_built_in().await?;
+            return Ok(WrittenNetwork::BuiltIn);
+        }
+        Ok(WrittenNetwork::Listed(
+            self.context.network_or_stored(wanted).await?,
+        ))
     }
 
     async fn find_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
         let listed = self
-            .context
             .network_or_stored(wanted)
             .await
-            .map(|network| network.id);
+            .map(|network| network.id());
         let unlisted = self.unlisted.borrow().filter(|(name, _)| *name == wanted);
         listed.or_else(|error| unlisted.map(|(_, id)| id).ok_or(error))
     }

@@ -17,7 +17,8 @@ use tokio::{
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
     model::{
-        EndpointId, Hlc, Key, NetworkId, NetworkRecord, TableEntry, TableName, UnixMillis, Value,
+        EndpointId, Hlc, Key, LimitError, NetworkId, NetworkRecord, TableEntry, TableName,
+        UnixMillis, Value,
     },
     netdb::PutMode,
     tables::is_reserved,
@@ -54,8 +55,24 @@ pub(super) struct TableWriter {
     delay: CommitDelay,
 }
 
+/// A network in which users can write.
+#[derive(Clone)]
+pub(super) enum WrittenNetwork {
+    BuiltIn,
+    Listed(NetworkRecord),
+}
+
+impl WrittenNetwork {
+    pub(super) fn id(&self) -> NetworkId {
+        match self {
+            Self::BuiltIn => NetworkId::BUILT_IN,
+            Self::Listed(record) => record.id,
+        }
+    }
+}
+
 struct QueuedWrite {
-    network: NetworkRecord,
+    network: WrittenNetwork,
     table: TableName,
     operation: TableOperation,
     reply: oneshot::Sender<Result<(), ControllerError>>,
@@ -95,7 +112,7 @@ impl TableWriter {
     /// Executes an operation completely or not at all. The removal of a key that this node has not stored fails with `NoSuchEntry`.
     pub(super) async fn write(
         self: &Arc<Self>,
-        network: NetworkRecord,
+        network: WrittenNetwork,
         table: TableName,
         operation: TableOperation,
     ) -> Result<(), ControllerError> {
@@ -103,7 +120,7 @@ impl TableWriter {
         let this = self.clone();
         let written = async move {
             let _permit = permit;
-            let id = network.id;
+            let id = network.id();
             let (reply, mut replied) = oneshot::channel();
             this.queues().entry(id).or_default().push_back(QueuedWrite {
                 network,
@@ -201,7 +218,7 @@ impl TableWriter {
 
     async fn check(&self, request: &QueuedWrite) -> Result<Vec<CheckedWrite>, ControllerError> {
         self.check_writable(request).await?;
-        let network = request.network.id;
+        let network = request.network.id();
         let table = request.table.clone();
         let key = match &request.operation {
             TableOperation::Put(entries, options) => {
@@ -234,10 +251,10 @@ impl TableWriter {
             ..
         } = request;
         let keys = operation.keys(table);
-        let taken = self.store.keys_of_driver(network.id, keys).await?;
+        let taken = self.store.keys_of_driver(network.id(), keys).await?;
         let of_drivers = self.driver_tables.borrow();
         let is_of_driver = of_drivers
-            .get(&network.id)
+            .get(&network.id())
             .is_some_and(|tables| tables.contains(table));
         if !taken.is_empty() || is_of_driver || is_reserved(table) {
             return Err(ControllerError::ReservedTable(table.to_string()));
@@ -266,11 +283,11 @@ impl TableWriter {
             key,
             value,
         }));
-        let written = self.prepare(network.id, &entries, options.mode).await?;
+        let written = self.prepare(network.id(), &entries, options.mode).await?;
         let visible = match options.ttl {
             Some(_) => {
                 self.handle
-                    .get_all(network.id, operation.keys(table))
+                    .get_all(network.id(), operation.keys(table))
                     .await?
             }
             None => vec![None; entries.len()],
@@ -337,9 +354,17 @@ impl TableWriter {
 
     async fn joined_endpoint(
         &self,
-        network: &NetworkRecord,
+        network: &WrittenNetwork,
         wanted: &str,
     ) -> Result<EndpointId, ControllerError> {
+        let WrittenNetwork::Listed(network) = network else {
+            return Err(ControllerError::Named {
+                text:
+                    "`_cluster` has no endpoints: its entries end with their node or with their TTL"
+                        .to_owned(),
+                error: Box::new(LimitError::Empty { what: "a network" }.into()),
+            });
+        };
         let endpoint = self.endpoints.own_endpoint(network, wanted).await?;
         if endpoint.joined {
             return Ok(endpoint.record.id);
@@ -357,13 +382,15 @@ impl TableWriter {
 
     async fn apply(
         &self,
-        record: NetworkRecord,
+        written: WrittenNetwork,
         writes: Vec<CheckedWrite>,
     ) -> Result<(), ControllerError> {
-        let network = record.id;
+        let network = written.id();
         let stored = Vec::from_iter(writes.iter().map(|write| write.stored.clone()));
         let undo = self.store.access(move |store| {
-            store.bind_network(&record)?;
+            if let WrittenNetwork::Listed(record) = &written {
+                store.bind_network(record)?;
+            }
             store.write_entries(network, &stored)
         });
         let undo = undo.await?;

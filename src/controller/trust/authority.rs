@@ -140,6 +140,7 @@ impl AuthorityRotation {
     /// Replaces the authority or continues a rotation. Returns its state when it is complete, or after 20 seconds. With
     /// `skips_unreachable`, it does not wait for members that do not answer.
     pub async fn rotate(&self, skips_unreachable: bool) -> Result<Authority, ControllerError> {
+        self.context.require_tokens()?;
         let this = self.clone();
         self.context
             .run_to_completion(async move { this.rotate_now(skips_unreachable).await })
@@ -160,6 +161,7 @@ impl AuthorityRotation {
 
     /// Returns the authority that signs, and the state of a rotation.
     pub async fn change(&self) -> Result<Authority, ControllerError> {
+        self.context.require_tokens()?;
         let newest = self.newest_authorities().await?;
         self.rotation_status(newest).await
     }

@@ -65,7 +65,7 @@ impl EphemeralMembers {
         !self.node.is_ephemeral() || has_log || self.is_capable(sender).await == Ok(true)
     }
 
-    /// Removes this node from the cluster before it stops. After a failure, the others do that later.
+    /// Removes this node from the admitted members before it stops. After a failure, the others do that later.
     pub(crate) async fn leave(&self) -> Result<(), Stopped> {
         self.removal.mark_leaving();
         if self.handle.live_member(0).await?.is_some() {
@@ -89,9 +89,7 @@ impl EphemeralMembers {
                 );
             }
         }
-        self.handle.leave().await?;
-        // The event loop sends the messages before it answers again.
-        self.handle.now().await.map(drop)
+        Ok(())
     }
 
     pub(crate) async fn run(self: Arc<Self>) -> Result<(), Stopped> {

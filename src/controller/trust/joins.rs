@@ -398,6 +398,7 @@ impl JoinService {
 
     /// Returns the join token. With `rotate`, replaces its secret first, and the previous token becomes invalid.
     pub async fn token(&self, rotate: bool) -> Result<JoinToken, ControllerError> {
+        self.context.require_tokens()?;
         match rotate {
             true => self.authorities.rotate_token().await,
             false => self.wait_for_token().await,

@@ -130,6 +130,7 @@ impl DatagramKeys {
 
     /// Rotates the datagram keys. With `retire`, datagrams with previous keys are rejected afterwards.
     pub async fn rotate(&self, retire: bool) -> Result<KeyRotationReport, ControllerError> {
+        self.context.require_tokens()?;
         let this = self.clone();
         let goal = if retire {
             KeyRotationGoal::Replace

@@ -93,6 +93,7 @@ impl NodeRemoval {
         which: &str,
         keep_token: bool,
     ) -> Result<RemovedMember, ControllerError> {
+        self.context.require_tokens()?;
         let this = self.clone();
         let which = which.to_owned();
         self.context
