@@ -210,10 +210,15 @@ impl EntryWriter {
         self.calls += 1;
         let value = is_put.then(|| self.calls.to_string());
         let (client, blob) = (&self.slot.client, Blob::from(key.as_str()));
+        let network = self.slot.network(MAIN);
         let request = async {
             match &value {
-                Some(value) => client.put(MAIN, TABLE, &blob, value.as_str().into()).await,
-                None => client.remove(MAIN, TABLE, &blob).await,
+                Some(value) => {
+                    client
+                        .put(network, TABLE, &blob, value.as_str().into())
+                        .await
+                }
+                None => client.remove(network, TABLE, &blob).await,
             }
         };
         let response = self.impatience.sometimes(&mut self.rng, request).await;
@@ -241,7 +246,12 @@ impl EntryWriter {
         );
         let client = &self.slot.client;
         let result = client
-            .put(MAIN, TABLE, &key.as_str().into(), value.as_str().into())
+            .put(
+                self.slot.network(MAIN),
+                TABLE,
+                &key.as_str().into(),
+                value.as_str().into(),
+            )
             .await;
         self.acknowledged += u64::from(result.is_ok());
     }
@@ -256,14 +266,17 @@ pub(super) async fn write_conflict(slots: &[NodeSlot], victims: &[usize], number
             let value = slot.name.as_str().into();
             // A partition in one direction may let the first entry pass, and the second is then rejected. The replicas must agree
             // whatever the result is.
-            let _ = slot.client.put(MAIN, TABLE, &key, value).await;
+            let _ = slot
+                .client
+                .put(slot.network(MAIN), TABLE, &key, value)
+                .await;
         }
     }
 }
 
 async fn list(slot: &NodeSlot) -> Result<ListedEntries, ClientError> {
     let text = |blob: &Blob| String::from_utf8_lossy(&blob.0).into_owned();
-    let entries = slot.client.entries(MAIN, TABLE).await?;
+    let entries = slot.client.entries(slot.network(MAIN), TABLE).await?;
     Ok(entries
         .iter()
         .map(|entry| (text(&entry.key), text(&entry.value)))

@@ -394,11 +394,15 @@ fn has_delay(report: &ChaosReport, fault: &FaultReport) -> bool {
 
 fn style(fault: &FaultReport) -> (Colour, &'static str) {
     match fault.kind {
-        FaultKind::Kill | FaultKind::Restart | FaultKind::Upgrade | FaultKind::Rollback => STOP,
+        FaultKind::Kill
+        | FaultKind::Restart
+        | FaultKind::Upgrade
+        | FaultKind::Rollback
+        | FaultKind::NextSecret => STOP,
         FaultKind::Clock { .. } => CLOCK,
         FaultKind::Pause => PAUSE,
         FaultKind::FullDisk | FaultKind::LoseDisk => DISK,
-        FaultKind::Partition { .. } | FaultKind::Link => PARTITION,
+        FaultKind::Partition { .. } | FaultKind::Link | FaultKind::Seeds { .. } => PARTITION,
         FaultKind::Loss { .. } | FaultKind::Duplicate { .. } => LOSS,
         FaultKind::Delay { .. } | FaultKind::Reorder { .. } | FaultKind::Bandwidth { .. } => DELAY,
     }

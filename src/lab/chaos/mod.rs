@@ -29,13 +29,14 @@ mod traffic;
 mod user_command;
 
 use std::{
+    collections::BTreeMap,
     ffi::OsString,
     io::Write,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_output::{self as output, Output};
@@ -110,6 +111,18 @@ pub async fn run(
     program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), LabError> {
+    run_with(output, args, false, program, isolated).await
+}
+
+/// As [`run`]. With `has_secret`, the local nodes form their cluster from a secret.
+#[doc(hidden)]
+pub async fn run_with(
+    output: Output,
+    args: ChaosOptions,
+    has_secret: bool,
+    program: PathBuf,
+    isolated: Result<(), String>,
+) -> Result<(), LabError> {
     let stop = CancellationToken::new();
     let _signals = cancel_on_signals(&stop, "undoing the faults")?;
     files::check_outputs(
@@ -123,7 +136,11 @@ pub async fn run(
             .map_or(Ok(program.clone()), files::find_program)?,
         this: program,
     };
-    let settings = args.config.as_deref().map(read_settings).transpose()?;
+    let mut settings = args.config.as_deref().map(read_settings).transpose()?;
+    if has_secret {
+        let defaults = NodeSettings::new(BTreeMap::new()).map_err(anyhow::Error::from)?;
+        settings.get_or_insert(defaults).has_secret = true;
+    }
     let nat = NatLayout::new(
         args.nat.iter().copied().map(i64::from),
         args.has_random_ports,
@@ -136,6 +153,7 @@ pub async fn run(
             .seed
             .unwrap_or_else(|| rand::RngExt::random_range(&mut clock::entropy(), 0..1_000_000)),
         has_clients: args.command.is_empty(),
+        has_secret,
         settings: settings.as_ref().map(ToString::to_string),
         ..ChaosReport::default()
     };
@@ -243,14 +261,21 @@ async fn open_cluster(
     }
     isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))?;
     report.program = Some(ProgramBuild::of(&programs.first).await?);
-    LabCluster::local(
+    let mut cluster = LabCluster::local(
         &programs.this,
         programs.first.clone(),
         args.nodes.into(),
         settings,
         &report.nat,
     )
-    .await
+    .await?;
+    if report.has_secret {
+        cluster
+            .as_local()?
+            .name_seeds()
+            .context("cannot replace /etc/hosts for the nodes")?;
+    }
+    Ok(cluster)
 }
 
 /// Executes the rounds, and removes the networks from a cluster that continues to run.
@@ -268,7 +293,9 @@ async fn test(
         ..NodeReport::default()
     };
     report.nodes = cluster.slots.iter().map(node).collect();
+    report.has_secret = !cluster.has_allocator();
     let limits = FaultLimits {
+        has_secret: report.has_secret,
         nodes: cluster.slots.len(),
         is_local: cluster.project().is_none(),
         has_two_programs: programs.first != programs.this,
@@ -319,7 +346,7 @@ async fn test(
         Some(Err(error)) => Err(error.into()),
         None => Ok(()),
     };
-    if cluster.project().is_some() && report.has_clients {
+    if cluster.project().is_some() && report.has_clients && !report.has_secret {
         subscribers.follow_restarts(cluster)?;
         let removed = networks::remove_all(&cluster.slots).await;
         return result.and(removed.map_err(LabError::from));
@@ -382,6 +409,7 @@ fn repeat(args: &ChaosOptions, project: Option<&str>, report: &ChaosReport) -> S
     let mut line = match project {
         Some(project) => format!("weft chaos --compose {}", quote(project)),
         None if args.compose.is_some() => "weft chaos --compose".to_owned(),
+        None if report.has_secret => format!("weft chaos --nodes {} --secret", args.nodes),
         None => format!("weft chaos --nodes {}", args.nodes),
     };
     if !report.nat.is_empty() {

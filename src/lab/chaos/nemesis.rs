@@ -4,7 +4,6 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use anyhow::Context;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -137,7 +136,7 @@ impl<'a> Nemesis<'a> {
     /// Returns why a node cannot get a fault. It has at most one besides those of links.
     fn obstacle(&self, kind: FaultKind, node: usize) -> Option<String> {
         let name = &self.cluster.slots[node].name;
-        if !kind.is_of_links() && self.injector.has(node, |other| !other.is_of_links()) {
+        if kind.is_of_nodes() && self.injector.has(node, FaultKind::is_of_nodes) {
             return Some(format!(
                 "{name} does not get \"{kind}\": it has another fault"
             ));
@@ -147,7 +146,7 @@ impl<'a> Nemesis<'a> {
                 "the clock of {name} is not stepped: its daemon is starting, or older than 0.4.0"
             ));
         }
-        (kind == FaultKind::LoseDisk && self.next_public(node).is_none()).then(|| {
+        (kind == FaultKind::LoseDisk && self.cluster.has_allocator() && self.next_public(node).is_none()).then(|| {
             format!("{name} keeps its disk: all other nodes are behind NAT, so a new node could not join")
         })
     }
@@ -155,7 +154,7 @@ impl<'a> Nemesis<'a> {
     /// Returns `false` if no victim remains.
     async fn begin(&mut self, slot: usize, fault: &Fault) -> anyhow::Result<bool> {
         let mut nodes = match &fault.victims {
-            Victims::Leader => vec![self.before.leader],
+            Victims::Leader => Vec::from_iter(self.before.leader),
             Victims::Nodes(nodes) => nodes.clone(),
         };
         nodes.retain(|node| {
@@ -172,7 +171,7 @@ impl<'a> Nemesis<'a> {
         let mut report = FaultReport::begin(
             fault.kind,
             nodes.clone(),
-            nodes == [self.before.leader],
+            nodes == self.before.leader.as_slice(),
             called / 1_000,
         );
         if matches!(fault.kind, FaultKind::Upgrade | FaultKind::Rollback) {
@@ -211,13 +210,13 @@ impl<'a> Nemesis<'a> {
             return Ok(());
         };
         report.end_ms = self.recorder.now() / 1_000;
-        let lost = (report.kind == FaultKind::LoseDisk).then_some(report.nodes[0]);
+        let lost = (report.kind == FaultKind::LoseDisk).then(|| report.nodes.clone());
         self.ended.push(report);
         self.injector.end(self.cluster, slot).await?;
-        match lost {
-            Some(node) => self.replace(node, called).await,
-            None => Ok(()),
+        for node in lost.into_iter().flatten() {
+            self.replace(node, called).await?;
         }
+        Ok(())
     }
 
     async fn replace(&mut self, node: usize, lost_at: u64) -> anyhow::Result<()> {
@@ -226,7 +225,8 @@ impl<'a> Nemesis<'a> {
         *life += 1;
         self.recorder
             .keep(node, (Call::LoseNode, lost_at), CallResult::Done);
-        let through = self.next_public(node).context("no other node is public")?;
+        // With a secret, a new node needs no other one.
+        let through = self.next_public(node).unwrap_or(node);
         let join = self
             .cluster
             .remove(node, self.before.ids[node], through)

@@ -51,6 +51,8 @@ pub(super) struct ChaosReport {
     pub(super) ended_early: Option<String>,
     /// Whether the clients ran, and not a command of the user.
     pub(super) has_clients: bool,
+    /// Whether the cluster was formed from a secret. It then has only tables.
+    pub(super) has_secret: bool,
     pub(super) nodes: Vec<NodeReport>,
     pub(super) faults: Vec<FaultReport>,
     /// The faults that a victim did not get, each with the reason.
@@ -394,6 +396,16 @@ impl ChaosReport {
                 ChaosCheck::ReplicationOnDemand => judged.demands > 0,
                 ChaosCheck::Expiry => judged.expiring_entries > 0,
                 ChaosCheck::EndpointEntries => judged.endpoint_entries > 0,
+                ChaosCheck::Service
+                | ChaosCheck::Policy
+                | ChaosCheck::Endpoints
+                | ChaosCheck::Subscribers
+                | ChaosCheck::Names
+                | ChaosCheck::Traffic
+                    if self.has_secret =>
+                {
+                    false
+                }
                 ChaosCheck::Service if self.service_skipped.is_some() => false,
                 ChaosCheck::Policy if self.policy_skipped.is_some() => false,
                 ChaosCheck::Service

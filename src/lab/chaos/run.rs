@@ -59,11 +59,16 @@ pub(super) struct ChaosRun<'a> {
 
 struct ChaosClients {
     entries: EntryClients,
+    /// `None` if a program of the run lacks the guarantees.
+    guarantees: Option<GuaranteeClients>,
+    /// `None` without an allocator.
+    networks: Option<NetworkClients>,
+}
+
+struct NetworkClients {
     endpoints: EndpointClients,
     allocations: AllocationClients,
     failures: FailureMonitor,
-    /// `None` if a program of the run lacks the guarantees.
-    guarantees: Option<GuaranteeClients>,
     routes_pause: Arc<RwLock<()>>,
     _routes: JoinSet<()>,
 }
@@ -82,14 +87,25 @@ impl<'a> ChaosRun<'a> {
             .await
             .context("the cluster is not healthy before the first fault")?;
         report.has_started = true;
-        networks::remove_all(&cluster.slots).await?;
+        if cluster.has_allocator() {
+            networks::remove_all(&cluster.slots).await?;
+        }
         *recorder = Recorder::begin();
         let mut views = MemberViews::watch(&cluster.slots, report.nat.clone(), recorder);
         views.learn(&state.ids);
         let mut traffic = PingTraffic::new(cluster.slots.len());
         let impatience = Impatience::new(report.guarantees_skipped.is_none());
         let mut clients = None;
-        if report.has_clients {
+        if report.has_clients && !cluster.has_allocator() {
+            let slots = &cluster.slots;
+            clients = Some(ChaosClients {
+                entries: EntryClients::start(slots, &impatience, report.seed).await,
+                guarantees: Some(
+                    GuaranteeClients::start(slots, recorder, &impatience, report.seed).await?,
+                ),
+                networks: None,
+            });
+        } else if report.has_clients {
             let permanent = networks::create(&cluster.slots).await?;
             traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
             let created = networks::create_service(&cluster.slots[0]).await;
@@ -128,14 +144,17 @@ impl<'a> ChaosRun<'a> {
                     report.seed,
                 ));
             }
-            clients = Some(ChaosClients {
-                entries,
+            let networks = Some(NetworkClients {
                 endpoints,
                 allocations,
                 failures: FailureMonitor::start(&cluster.slots, &subscribers.of_nodes),
-                guarantees,
                 routes_pause,
                 _routes: routes,
+            });
+            clients = Some(ChaosClients {
+                entries,
+                guarantees,
+                networks,
             });
         }
         Ok(Self {
@@ -258,10 +277,34 @@ impl<'a> ChaosRun<'a> {
         let Some(clients) = &mut self.clients else {
             return;
         };
+        let routes_pause = clients
+            .networks
+            .as_ref()
+            .map(|networks| networks.routes_pause.clone());
         // Its verifications and diagnoses would compete with those of the checks.
-        let _pause = clients.routes_pause.write().await;
+        let _pause = OptionFuture::from(routes_pause.map(RwLock::write_owned)).await;
         let limit = self.converge_within;
         clients.entries.check(self.report, limit).await;
+        self.check_networks().await;
+        if let Some(guarantees) = self
+            .clients
+            .as_mut()
+            .and_then(|clients| clients.guarantees.as_mut())
+        {
+            guarantees.check(self.report, &self.views, limit).await;
+        }
+    }
+
+    async fn check_networks(&mut self) {
+        let limit = self.converge_within;
+        let Some(clients) = self
+            .clients
+            .as_mut()
+            .and_then(|clients| clients.networks.as_mut())
+        else {
+            let verified = until(limit, async || Ok(verify(&self.cluster.slots[0]).await)).await;
+            return self.report.add_result(ChaosCheck::Kernels, verified);
+        };
         let failures = clients.failures.findings();
         self.report.failures_checked = failures.confirmed;
         let of_failures = failures
@@ -300,14 +343,15 @@ impl<'a> ChaosRun<'a> {
         for (check, result) in of_endpoints.into_iter().chain(others) {
             self.report.add_result(check, result);
         }
-        if let Some(guarantees) = &mut clients.guarantees {
-            guarantees.check(self.report, &self.views, limit).await;
-        }
     }
 
     /// Ends the clients, and checks their history. An interrupted history lacks the calls in progress, so it cannot be checked.
     async fn finish_clients(&mut self, calls: u64) {
-        if let Some(mut allocations) = self.clients.take().map(|clients| clients.allocations) {
+        if let Some(mut allocations) = self
+            .clients
+            .take()
+            .and_then(|clients| Some(clients.networks?.allocations))
+        {
             if self.report.is_clean() {
                 allocations.until_calls(calls).await;
             }

@@ -20,7 +20,7 @@ use weft_api::{
     client::{Client, ClientError},
     http::types::Code,
 };
-use weft_core::model::NodeId;
+use weft_core::model::{NetworkId, NodeId};
 use weft_dataplane::VirtualHost;
 use weft_transport::clock;
 
@@ -54,6 +54,18 @@ pub(crate) struct NodeSlot {
     pub(crate) client: Client,
     /// Number of times that the node was lost with its disk. While the lock is held for writing, no call is in progress.
     pub(crate) life: Arc<RwLock<u64>>,
+    pub(crate) has_allocator: bool,
+}
+
+impl NodeSlot {
+    /// Returns the network for tables: this one, or else the built-in one.
+    pub(crate) fn network<'a>(&self, with_allocator: &'a str) -> &'a str {
+        if self.has_allocator {
+            with_allocator
+        } else {
+            NetworkId::BUILT_IN_NAME
+        }
+    }
 }
 
 pub(crate) struct LabCluster {
@@ -91,6 +103,9 @@ impl LabCluster {
             local
                 .configure(settings)
                 .context("cannot write the settings")?;
+            if settings.has_secret {
+                local.use_secret()?;
+            }
         }
         local.connect().await?;
         local.put_behind_nat(nat).await?;
@@ -98,8 +113,14 @@ impl LabCluster {
         local
             .mount_disks()
             .context("cannot mount the disks of the nodes")?;
-        let slots = (0..count)
-            .map(|node| slot(node, &local.get(node).name, local.get(node).client.socket()));
+        let slots = (0..count).map(|node| {
+            slot(
+                node,
+                &local.get(node).name,
+                local.get(node).client.socket(),
+                !local.has_secret(),
+            )
+        });
         Ok(Self {
             slots: slots.collect(),
             backend: ClusterBackend::Local(local),
@@ -133,7 +154,12 @@ impl LabCluster {
                 container.id,
                 container.address
             );
-            slots.push(slot(node, status.name.as_str(), &socket));
+            slots.push(slot(
+                node,
+                status.name.as_str(),
+                &socket,
+                status.has_allocator(),
+            ));
         }
         ensure!(
             slots.len() >= 3,
@@ -151,6 +177,9 @@ impl LabCluster {
         let ClusterBackend::Local(local) = &mut self.backend else {
             return Ok(());
         };
+        if local.has_secret() {
+            return self.start(&Vec::from_iter(0..self.slots.len())).await;
+        }
         local.start(0, &StartMode::Init).await?;
         let join = until(CHANGE_WITHIN, async || {
             local.check()?;
@@ -161,6 +190,10 @@ impl LabCluster {
             local.start(node, &join).await?;
         }
         Ok(())
+    }
+
+    pub(crate) fn has_allocator(&self) -> bool {
+        self.slots[0].has_allocator
     }
 
     /// Gives each call this much more time, because the daemons wait for a plugin.
@@ -322,6 +355,9 @@ impl LabCluster {
         let client = self.slots[through].client.clone();
         let local = self.as_local()?;
         local.erase_disk(node).context("cannot erase a disk")?;
+        if local.has_secret() {
+            return Ok(StartMode::Restart);
+        }
         let removed = until(CHANGE_WITHIN, async || {
             Ok(match client.member_remove(&id.to_string(), false).await {
                 // An earlier attempt succeeded, but its response was lost.
@@ -454,8 +490,9 @@ impl ComposeNodes {
     }
 }
 
-fn slot(node: usize, name: &str, socket: &Path) -> NodeSlot {
+fn slot(node: usize, name: &str, socket: &Path, has_allocator: bool) -> NodeSlot {
     NodeSlot {
+        has_allocator,
         node,
         name: name.to_owned(),
         client: Client::new(socket).with_deadline(CALL_MAX),

@@ -18,8 +18,8 @@ const VOTERS: usize = 3;
 /// A recovered cluster.
 #[derive(Debug)]
 pub(crate) struct RecoveredCluster {
-    /// Index of the leader.
-    pub(crate) leader: usize,
+    /// Index of the leader; `None` without an allocator.
+    pub(crate) leader: Option<usize>,
     pub(crate) ids: Vec<NodeId>,
 }
 
@@ -69,7 +69,7 @@ async fn observe(
             alive == count && status.members.suspect == 0,
             "{name} sees {alive} nodes alive, not {count}"
         );
-        ensure!(status.leader.is_some(), "{name} knows no leader");
+        ensure!(!status.lacks_leader(), "{name} knows no leader");
         let is_same = statuses
             .first()
             .is_none_or(|first| first.leader == status.leader);
@@ -82,6 +82,9 @@ async fn observe(
     }
     unanswered?;
     let ids: Vec<NodeId> = statuses.iter().map(|status| status.node).collect();
+    if !slots[0].has_allocator {
+        return Ok(RecoveredCluster { leader: None, ids });
+    }
     let leader = ids.iter().position(|id| Some(*id) == statuses[0].leader);
     let leader = leader.context("the leader is not one of the nodes")?;
     let raft = &statuses[leader].raft;
@@ -103,7 +106,10 @@ async fn observe(
         "the leader {} does not have {VOTERS} voters with its log",
         slots[leader].name
     );
-    Ok(RecoveredCluster { leader, ids })
+    Ok(RecoveredCluster {
+        leader: Some(leader),
+        ids,
+    })
 }
 
 #[cfg(test)]
@@ -120,6 +126,7 @@ mod tests {
         let socket = |node: usize| directory.path().join(node.to_string());
         let _silent = [0, 1].map(|node| UnixListener::bind(socket(node)).unwrap());
         let slots = [0, 1, 2].map(|node| NodeSlot {
+            has_allocator: true,
             node,
             name: format!("n{node}"),
             client: Client::new(socket(node)).with_deadline(Duration::from_millis(50)),

@@ -24,9 +24,24 @@ const VOLUMES: &str = "--format={{range .Mounts}}{{.Name}} {{end}}";
 
 /// Builds the image `tag`, starts the cluster, and waits until all nodes see each other. Returns the name of the first container.
 pub async fn up(program: &Path, nodes: u8, tag: &str) -> anyhow::Result<String> {
+    up_with(program, nodes, tag, false).await
+}
+
+/// As [`up`]. With `has_secret`, the nodes form their cluster from a secret.
+#[doc(hidden)]
+pub async fn up_with(
+    program: &Path,
+    nodes: u8,
+    tag: &str,
+    has_secret: bool,
+) -> anyhow::Result<String> {
     check_neighbour_limit(nodes.into())?;
     ClusterSize::of_daemons(nodes.into()).check_memory()?;
-    let project = ComposeProject::of_user(tag).await?;
+    let project = if has_secret {
+        ComposeProject::with_secret(tag).await?
+    } else {
+        ComposeProject::of_user(tag).await?
+    };
     image::build(program, tag).await?;
     // Compose keeps the anonymous volume of a container that it scales away.
     let before = volumes(&project).await?;

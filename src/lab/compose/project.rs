@@ -7,6 +7,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::Command;
 use weft_core::keys::COMPOSE_NODE;
+use weft_transport::trust::SharedSecrets;
 
 use super::{FIXED_NODES, containers};
 use crate::local::settings::NodeSettings;
@@ -61,7 +62,35 @@ impl ComposeProject {
         let services =
             json!({ "services": { "node1": node, "node2": node, "node3": node, "node": node } });
         project.add_file("settings.yml", &services.to_string())?;
+        if settings.has_secret {
+            project.use_secret()?;
+        }
         Ok(project)
+    }
+
+    /// As [`Self::of_user`], with nodes that start from one secret.
+    pub(super) async fn with_secret(image: &str) -> anyhow::Result<Self> {
+        let mut project = Self::of_user(image).await?;
+        if project.options.is_empty() {
+            let files = env::var_os("COMPOSE_FILE").unwrap_or_else(|| "docker-compose.yml".into());
+            project
+                .options
+                .extend(env::split_paths(&files).flat_map(|file| ["--file".into(), file.into()]));
+        }
+        project.use_secret()?;
+        Ok(project)
+    }
+
+    /// Gives all services one command, and the secret in `WEFT_SECRET` or a new one.
+    fn use_secret(&mut self) -> anyhow::Result<()> {
+        let secret = env::var("WEFT_SECRET").or_else(|_unset| SharedSecrets::generate())?;
+        let node = json!({
+            "command": ["up", "--join", "node1,node2,node3", "--listen", "0.0.0.0:9338"],
+            "environment": { "WEFT_SECRET": secret },
+        });
+        let services =
+            json!({ "services": { "node1": node, "node2": node, "node3": node, "node": node } });
+        self.add_file("secret.yml", &services.to_string())
     }
 
     /// Starts or scales the cluster, and shows the output of Compose.

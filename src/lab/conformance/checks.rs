@@ -542,7 +542,8 @@ impl<'a> PluginCheck<'a> {
         let leader = until_recovered(self.cluster)
             .await
             .context(cluster_failure())?
-            .leader;
+            .leader
+            .context("the cluster has no leader")?;
         let other = (leader + 1) % NODES;
         let first = self.create_empty_network(other).await?;
         let second = self.create_empty_network(other).await?;

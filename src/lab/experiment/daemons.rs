@@ -110,7 +110,7 @@ async fn measure(
         .context("the cluster does not start")?;
     DaemonWorkload::prepare(cluster, cell.workload).await?;
     for (slot, (kind, nodes)) in cell
-        .faults_with_leader(state.leader)
+        .faults_with_leader(state.leader.unwrap_or_default())
         .into_iter()
         .enumerate()
     {

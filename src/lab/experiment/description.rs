@@ -38,6 +38,7 @@ pub(super) struct ClusterTable {
     pub(super) nodes: Option<TomlValue>,
     pub(super) nat: Option<TomlValue>,
     pub(super) random_ports: Option<TomlValue>,
+    pub(super) secret: Option<TomlValue>,
     pub(super) program: Option<TomlValue>,
     /// Each with its dotted key. They are read separately, because any key is allowed.
     #[serde(skip)]
@@ -120,6 +121,7 @@ impl Description {
             "nodes" => self.cluster.nodes = Some(value),
             "nat" => self.cluster.nat = Some(value),
             "random-ports" => self.cluster.random_ports = Some(value),
+            "secret" => self.cluster.secret = Some(value),
             "program" => self.cluster.program = Some(value),
             "count" => self.workload.count = Some(value),
             "rate" => self.workload.rate = Some(value),

@@ -199,7 +199,22 @@ impl Cell {
         if let Some(fault) = description.fault.get(WORKLOAD_SLOT) {
             return Err(fault.refused(format!("an experiment has at most {WORKLOAD_SLOT} faults")));
         }
+        let has_secret = description
+            .cluster
+            .secret
+            .as_ref()
+            .map_or(Ok(false), |given| {
+                let refused = |message| Err(TomlError::new(given.span(), message));
+                match given.get_ref().as_bool() {
+                    Some(true) if workload.kind == WorkloadKind::Endpoints => {
+                        refused("a cluster with a secret has no endpoints")
+                    }
+                    Some(has_secret) => Ok(has_secret),
+                    None => refused("`secret` must be true or false"),
+                }
+            })?;
         let limits = FaultLimits {
+            has_secret,
             nodes,
             is_local: target != Target::Compose,
             has_two_programs: false,
@@ -208,7 +223,8 @@ impl Cell {
             .fault
             .iter()
             .map(|fault| read_fault(fault, limits));
-        let settings = read_settings(&description.cluster.settings)?;
+        let mut settings = read_settings(&description.cluster.settings)?;
+        settings.has_secret = has_secret;
         let nat = read_nat(&description.cluster, nodes, &settings, target)?;
         let mut cell = Self {
             values,
@@ -557,14 +573,18 @@ fn read_fault(table: &FaultTable, limits: FaultLimits) -> Result<(FaultKind, Vic
     let kind = table.kind(limits)?;
     if matches!(
         kind,
-        FaultKind::LoseDisk | FaultKind::Upgrade | FaultKind::Rollback
+        FaultKind::LoseDisk
+            | FaultKind::Upgrade
+            | FaultKind::Rollback
+            | FaultKind::NextSecret
+            | FaultKind::Seeds { .. }
     ) {
         return Err(table.refused(format!(
             "`{}` takes effect when it ends, so only `weft chaos` has it",
             table.name()
         )));
     }
-    Ok((kind, table.victims(kind, limits.nodes)?))
+    Ok((kind, table.victims(kind, limits)?))
 }
 
 fn read_nat(

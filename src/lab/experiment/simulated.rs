@@ -156,6 +156,7 @@ struct SimulatedCell<'a> {
     world: Simulation<FirstSightings>,
     faults: Vec<(FaultKind, Vec<usize>)>,
     workload: Workload,
+    has_secret: bool,
     /// The nodes that take part.
     nodes: Vec<usize>,
     /// What was sent while changes were measured.
@@ -188,7 +189,11 @@ impl<'a> SimulatedCell<'a> {
             settings: settings(cell),
             ..SyncedCluster::new(cell.nodes, NETWORK)
         };
-        let mut world = cluster.world_with_listed_networks(seed, FirstSightings::default());
+        let mut world = if cell.settings.has_secret {
+            cluster.world_with_shared_secret(seed, FirstSightings::default())
+        } else {
+            cluster.world_with_listed_networks(seed, FirstSightings::default())
+        };
         world.set_direct_up_to(cell.settings.gossip.direct_up_to());
         if !cell.nat.is_empty() {
             put_behind_nat(&mut world, cell)?;
@@ -208,6 +213,7 @@ impl<'a> SimulatedCell<'a> {
             world,
             faults,
             workload: cell.workload,
+            has_secret: cell.settings.has_secret,
             nodes,
             traffic: TrafficReading::default(),
             sample: Sample::default(),
@@ -390,7 +396,7 @@ impl<'a> SimulatedCell<'a> {
         let new = others.pop().context("no nodes")?;
         let former = self.world.machines[new].id;
         self.world.lose_disk(new);
-        for node in &others {
+        for node in others.iter().filter(|_| !self.has_secret) {
             self.world
                 .with(*node, |node, now| node.remove_member(now, former));
         }
@@ -595,6 +601,8 @@ fn begin(world: &mut Simulation<FirstSightings>, kind: FaultKind, victims: &[usi
         | FaultKind::FullDisk
         | FaultKind::LoseDisk
         | FaultKind::Upgrade
-        | FaultKind::Rollback => {}
+        | FaultKind::Rollback
+        | FaultKind::NextSecret
+        | FaultKind::Seeds { .. } => {}
     }
 }

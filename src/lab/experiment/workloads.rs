@@ -55,7 +55,7 @@ pub(super) struct DaemonWorkload<'a> {
 impl<'a> DaemonWorkload<'a> {
     /// Creates what needs a leader, before the faults begin.
     pub(super) async fn prepare(cluster: &LabCluster, workload: Workload) -> anyhow::Result<()> {
-        if workload.kind != WorkloadKind::CatchUp {
+        if workload.kind != WorkloadKind::CatchUp || !cluster.has_allocator() {
             return Ok(());
         }
         let without_addresses = CreateIpam {
@@ -264,17 +264,18 @@ impl<'a> DaemonWorkload<'a> {
         self.until_connected(second).await?;
         let writers = catch_up_writers(&nodes, self.workload.count);
         let prefix = weft_transport::clock::seed();
+        let network = self.cluster.slots[0].network(NETWORK);
         let keys: Vec<String> = (0..writers.len())
             .map(|number| format!("{prefix:x}-{number}"))
             .collect();
         for (key, writer) in keys.iter().zip(&writers) {
             let value = "x".repeat(self.workload.size as usize);
             self.client(*writer)
-                .put(NETWORK, TABLE, &key.as_str().into(), value.as_str().into())
+                .put(network, TABLE, &key.as_str().into(), value.as_str().into())
                 .await?;
         }
         let query = WatchQuery {
-            network: NETWORK.to_owned(),
+            network: network.to_owned(),
             table: Some(TABLE.parse()?),
             prefix: Some(format!("{prefix:x}-")),
             encoding: Encoding::Utf8,
@@ -308,7 +309,7 @@ impl<'a> DaemonWorkload<'a> {
                     .collect(),
             );
             self.client(*writer)
-                .remove(NETWORK, TABLE, &key.as_str().into())
+                .remove(network, TABLE, &key.as_str().into())
                 .await?;
         }
         Ok(changes)

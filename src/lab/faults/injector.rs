@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_dataplane::{LinkEffect, LinkFault, VirtualHost};
 
 use super::FaultKind;
-use crate::cluster::LabCluster;
+use crate::{cluster::LabCluster, local::secret::SeedRecords};
 
 /// The faults that have begun and not ended, by a number below [`LinkFault::SLOTS`]. Dropping it ends only those of links.
 #[derive(Default)]
@@ -62,11 +62,20 @@ impl FaultInjector {
         self.active.insert(slot, fault);
         let begun = match kind {
             FaultKind::Kill | FaultKind::LoseDisk => cluster.kill(nodes).await,
-            FaultKind::Restart | FaultKind::Upgrade | FaultKind::Rollback => {
-                cluster.stop(nodes).await
-            }
+            FaultKind::Restart
+            | FaultKind::Upgrade
+            | FaultKind::Rollback
+            | FaultKind::NextSecret => cluster.stop(nodes).await,
             FaultKind::Pause => cluster.set_paused(nodes, true).await,
             FaultKind::FullDisk => cluster.set_disks_full(nodes, true),
+            FaultKind::Seeds { is_stale } => set_seeds(
+                cluster,
+                if is_stale {
+                    SeedRecords::Stale
+                } else {
+                    SeedRecords::Empty
+                },
+            ),
             FaultKind::Clock { step_ms } => step_clocks(cluster, nodes, step_ms).await,
             FaultKind::Partition { .. }
             | FaultKind::Link
@@ -93,6 +102,13 @@ impl FaultInjector {
                 self.start(cluster, &nodes).await
             }
             FaultKind::LoseDisk => Ok(()),
+            FaultKind::NextSecret => {
+                for node in &nodes {
+                    cluster.as_local()?.advance_secret(*node)?;
+                }
+                self.start(cluster, &nodes).await
+            }
+            FaultKind::Seeds { .. } => set_seeds(cluster, SeedRecords::Current),
             FaultKind::Pause => cluster.set_paused(&nodes, false).await,
             FaultKind::FullDisk => cluster.set_disks_full(&nodes, false),
             FaultKind::Clock { .. } => step_clocks(cluster, &nodes, 0).await,
@@ -193,6 +209,10 @@ pub(crate) fn largest_side(nodes: usize, faults: &[(FaultKind, Vec<usize>)]) -> 
     side
 }
 
+fn set_seeds(cluster: &mut LabCluster, records: SeedRecords) -> anyhow::Result<()> {
+    Ok(cluster.as_local()?.set_seed_records(records)?)
+}
+
 async fn step_clocks(cluster: &LabCluster, nodes: &[usize], step_ms: i32) -> anyhow::Result<()> {
     for node in nodes {
         cluster.step_clock(*node, step_ms).await?;
@@ -237,7 +257,9 @@ async fn apply(
         | FaultKind::LoseDisk
         | FaultKind::Clock { .. }
         | FaultKind::Upgrade
-        | FaultKind::Rollback => anyhow::bail!("it is no fault of links"),
+        | FaultKind::Rollback
+        | FaultKind::NextSecret
+        | FaultKind::Seeds { .. } => anyhow::bail!("it is no fault of links"),
     };
     Ok(LinkFault::begin(host, slot, senders, effect).await?)
 }

@@ -37,7 +37,7 @@ pub(crate) enum FaultKind {
     /// The process is frozen.
     Pause,
     FullDisk,
-    /// SIGKILL and the loss of all data. At the end the node is removed, and a new one joins in its place.
+    /// SIGKILL and the loss of all data. At the end a new node takes its place. With tokens, the old one is removed first.
     LoseDisk,
     /// No packets pass between the victims and the other nodes.
     Partition {
@@ -75,6 +75,12 @@ pub(crate) enum FaultKind {
     Upgrade,
     /// The same; only the name differs.
     Rollback,
+    /// An orderly stop, and a start with the next list of secrets at the end. Three of them replace the secret of a node.
+    NextSecret,
+    /// The name of the seeds has no addresses, or only stale ones. This affects all nodes.
+    Seeds {
+        is_stale: bool,
+    },
 }
 
 /// The packets that a partition drops, as its victims see them.
@@ -109,6 +115,11 @@ impl FaultKind {
         )
     }
 
+    /// Returns whether the fault changes its victims themselves. A node has at most one such fault.
+    pub(crate) fn is_of_nodes(self) -> bool {
+        !self.is_of_links() && !matches!(self, Self::Seeds { .. })
+    }
+
     /// Returns whether the victims do not run during the fault.
     pub(crate) fn stops_nodes(self) -> bool {
         matches!(
@@ -119,6 +130,7 @@ impl FaultKind {
                 | Self::LoseDisk
                 | Self::Upgrade
                 | Self::Rollback
+                | Self::NextSecret
         )
     }
 
@@ -160,7 +172,9 @@ impl FaultKind {
             | Self::LoseDisk
             | Self::Clock { .. }
             | Self::Upgrade
-            | Self::Rollback => false,
+            | Self::Rollback
+            | Self::NextSecret
+            | Self::Seeds { .. } => false,
         }
     }
 }
@@ -202,6 +216,9 @@ impl fmt::Display for FaultKind {
             Self::Clock { step_ms } => write!(f, "clock {:+} s", f64::from(*step_ms) / 1e3),
             Self::Upgrade => f.write_str("upgrade"),
             Self::Rollback => f.write_str("rollback"),
+            Self::NextSecret => f.write_str("next secrets"),
+            Self::Seeds { is_stale: true } => f.write_str("stale seeds"),
+            Self::Seeds { is_stale: false } => f.write_str("no seeds"),
         }
     }
 }
@@ -214,6 +231,23 @@ pub(crate) struct FaultLimits {
     pub(crate) is_local: bool,
     /// Whether the nodes have started with another program than this one.
     pub(crate) has_two_programs: bool,
+    /// Whether the cluster was formed from a secret.
+    pub(crate) has_secret: bool,
+}
+
+/// Returns the rounds that replace the secret: each half of the nodes restarts three times, for `length`.
+pub(crate) fn replace_secret(nodes: usize, length: Duration) -> Vec<Round> {
+    let halves = [0..nodes / 2, nodes / 2..nodes];
+    let restart = |half: std::ops::Range<usize>| {
+        vec![Fault {
+            kind: FaultKind::NextSecret,
+            victims: Victims::Nodes(half.collect()),
+            start: Duration::ZERO,
+            length,
+            program: None,
+        }]
+    };
+    halves.into_iter().cycle().take(6).map(restart).collect()
 }
 
 #[cfg(test)]

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-use super::{Fault, FaultKind, FaultLimits, PartitionDirection, Round, Victims};
+use super::{Fault, FaultKind, FaultLimits, PartitionDirection, Round, Victims, replace_secret};
 use crate::units::Milliseconds;
 
 /// One in this many random rounds is the loss of a node with its disk.
 const LOSE_ONE_IN: u32 = 8;
+/// The same for the faults of a cluster with a secret.
+const OF_SECRETS_ONE_IN: u32 = 2;
 /// Minimum length of a random fault, in milliseconds.
 const SHORTEST_MS: u64 = 100;
 
@@ -20,26 +22,78 @@ pub(crate) fn random_rounds(
 ) -> impl Iterator<Item = Round> {
     let mut rng = StdRng::seed_from_u64(seed);
     std::iter::repeat_with(move || {
-        if limits.is_local && rng.random_ratio(1, LOSE_ONE_IN) {
-            return vec![Fault {
-                kind: FaultKind::LoseDisk,
-                victims: Victims::Nodes(vec![rng.random_range(0..limits.nodes)]),
-                start: Duration::ZERO,
-                length: random_length(&mut rng, longest),
-                program: None,
-            }];
+        if limits.has_secret && limits.is_local && rng.random_ratio(1, OF_SECRETS_ONE_IN) {
+            return rounds_of_secrets(&mut rng, limits, longest);
         }
-        let faults = (0..rng.random_range(1..=3)).map(|_| random_fault(&mut rng, limits, longest));
-        let mut round: Round = faults.collect();
-        round.sort_by_key(|fault| fault.start);
-        round
+        vec![random_round(&mut rng, limits, longest)]
     })
+    .flatten()
+}
+
+fn random_round(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Round {
+    if limits.is_local && rng.random_ratio(1, LOSE_ONE_IN) {
+        return vec![Fault {
+            kind: FaultKind::LoseDisk,
+            victims: Victims::Nodes(vec![rng.random_range(0..limits.nodes)]),
+            start: Duration::ZERO,
+            length: random_length(rng, longest),
+            program: None,
+        }];
+    }
+    let faults = (0..rng.random_range(1..=3)).map(|_| random_fault(rng, limits, longest));
+    let mut round: Round = faults.collect();
+    round.sort_by_key(|fault| fault.start);
+    round
+}
+
+/// Returns faults that only a cluster with a secret survives: new nodes start where they cannot reach all others.
+fn rounds_of_secrets(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Vec<Round> {
+    let fault = |kind, nodes: &[usize], length| Fault {
+        kind,
+        victims: Victims::Nodes(nodes.to_vec()),
+        start: Duration::ZERO,
+        length,
+        program: None,
+    };
+    let all = Vec::from_iter(0..limits.nodes);
+    let mut some = all.clone();
+    some.shuffle(rng);
+    some.truncate(rng.random_range(1..limits.nodes));
+    some.sort_unstable();
+    let absence = random_length(rng, longest);
+    let length = absence + random_length(rng, longest);
+    let partition = FaultKind::Partition {
+        direction: PartitionDirection::Both,
+    };
+    let obstacle = match rng.random_range(0..9) {
+        0 => return replace_secret(limits.nodes, absence / 4),
+        1 | 2 => None,
+        3..6 => Some(fault(partition, &some, length)),
+        _ => Some(fault(
+            FaultKind::Seeds {
+                is_stale: rng.random(),
+            },
+            &all,
+            length,
+        )),
+    };
+    let lost = if obstacle.is_none() || rng.random() {
+        &all
+    } else {
+        &some
+    };
+    vec![
+        obstacle
+            .into_iter()
+            .chain([fault(FaultKind::LoseDisk, lost, absence)])
+            .collect(),
+    ]
 }
 
 fn random_fault(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Fault {
     let mut nodes: Vec<usize> = (0..limits.nodes).collect();
     nodes.shuffle(rng);
-    let one = match rng.random_bool(0.4) {
+    let one = match rng.random_bool(0.4) && !limits.has_secret {
         true => Victims::Leader,
         false => Victims::Nodes(vec![nodes[0]]),
     };
@@ -153,6 +207,7 @@ mod tests {
 
     fn faults(seed: u64, is_local: bool) -> Vec<Fault> {
         let limits = FaultLimits {
+            has_secret: false,
             nodes: 5,
             is_local,
             has_two_programs: is_local,

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use weft_dataplane::LinkFault;
 
-use super::{Fault, FaultKind, FaultLimits, PartitionDirection, Round, Victims};
+use super::{Fault, FaultKind, FaultLimits, PartitionDirection, Round, Victims, replace_secret};
 use crate::{
     LabError,
     files::{TomlError, TomlFile},
@@ -15,10 +15,11 @@ use crate::{
     },
 };
 
-const EXAMPLES: [(&str, &str); 3] = [
+const EXAMPLES: [(&str, &str); 4] = [
     ("loss", include_str!("scenarios/loss.toml")),
     ("leader", include_str!("scenarios/leader.toml")),
     ("wan", include_str!("scenarios/wan.toml")),
+    ("secret", include_str!("scenarios/secret.toml")),
 ];
 const DELAY_MAX: Duration = Duration::from_secs(10);
 
@@ -74,7 +75,7 @@ fn rounds(file: &TomlFile, limits: FaultLimits) -> Result<Vec<Round>, TomlError>
             .ok_or_else(|| table.refused("this fault needs a line such as for = \"5s\""))?;
         let mut fault = Fault {
             kind,
-            victims: table.victims(kind, limits.nodes)?,
+            victims: table.victims(kind, limits)?,
             start: Duration::ZERO,
             length: value(length, parse_time)?,
             program: table
@@ -88,7 +89,11 @@ fn rounds(file: &TomlFile, limits: FaultLimits) -> Result<Vec<Round>, TomlError>
             return Err(table.refused("this fault needs a line such as program = \"./other-weft\", or the option --program"));
         }
         let Some(after) = &table.overlap_after else {
-            rounds.push(vec![fault]);
+            if kind == FaultKind::NextSecret {
+                rounds.extend(replace_secret(limits.nodes, fault.length));
+            } else {
+                rounds.push(vec![fault]);
+            }
             continue;
         };
         let refused = |message: &str| TomlError::new(after.span(), message);
@@ -102,7 +107,13 @@ fn rounds(file: &TomlFile, limits: FaultLimits) -> Result<Vec<Round>, TomlError>
                 LinkFault::SLOTS
             )));
         }
-        if round.iter().any(|fault| fault.kind == FaultKind::LoseDisk) {
+        if round
+            .iter()
+            .any(|fault| fault.kind == FaultKind::NextSecret)
+        {
+            return Err(refused("`replace-secret` cannot overlap another fault"));
+        }
+        if !limits.has_secret && round.iter().any(|fault| fault.kind == FaultKind::LoseDisk) {
             return Err(refused("`lose-disk` cannot overlap another fault"));
         }
     }
@@ -178,11 +189,22 @@ impl FaultTable {
             "kill" => FaultKind::Kill,
             "restart" => FaultKind::Restart,
             "pause" => FaultKind::Pause,
-            "full-disk" | "lose-disk" | "upgrade" | "rollback" if !limits.is_local => {
+            "full-disk" | "lose-disk" | "upgrade" | "rollback" | "replace-secret" | "no-seeds"
+            | "stale-seeds"
+                if !limits.is_local =>
+            {
                 return Err(
                     self.refused(format!("`{name}` is not possible in the Compose cluster"))
                 );
             }
+            "replace-secret" | "no-seeds" | "stale-seeds" if !limits.has_secret => {
+                return Err(self.refused(format!(
+                    "`{name}` needs a cluster with a secret: add --secret"
+                )));
+            }
+            "replace-secret" => FaultKind::NextSecret,
+            "no-seeds" => FaultKind::Seeds { is_stale: false },
+            "stale-seeds" => FaultKind::Seeds { is_stale: true },
             "full-disk" => FaultKind::FullDisk,
             "lose-disk" => FaultKind::LoseDisk,
             "upgrade" => FaultKind::Upgrade,
@@ -232,7 +254,7 @@ impl FaultTable {
                 step_ms: value(&needed(&self.step, "step", "-30s")?, parse_step)?,
             },
             _ => {
-                let known = "kill, restart, pause, partition, link, loss, delay, bandwidth, duplicate, reorder, clock, upgrade, rollback, full-disk or lose-disk";
+                let known = "kill, restart, pause, partition, link, loss, delay, bandwidth, duplicate, reorder, clock, upgrade, rollback, replace-secret, no-seeds, stale-seeds, full-disk or lose-disk";
                 return Err(self.refused(format!("unknown type `{name:.40}`, expected {known}")));
             }
         };
@@ -269,10 +291,24 @@ impl FaultTable {
         Ok(())
     }
 
-    pub(crate) fn victims(&self, kind: FaultKind, count: usize) -> Result<Victims, TomlError> {
+    pub(crate) fn victims(
+        &self,
+        kind: FaultKind,
+        limits: FaultLimits,
+    ) -> Result<Victims, TomlError> {
+        let count = limits.nodes;
         let expected =
             format!("\"leader\", \"half\", \"all\", or numbers from 1 to {count} such as [1, 3]");
         let all = Victims::Nodes((0..count).collect());
+        if matches!(kind, FaultKind::NextSecret | FaultKind::Seeds { .. }) {
+            return match &self.nodes {
+                Some(given) => Err(TomlError::new(
+                    given.span(),
+                    "this fault affects all nodes: remove `nodes`",
+                )),
+                None => Ok(all),
+            };
+        }
         let Some(given) = &self.nodes else {
             if kind.is_of_links() && !kind.is_detectable() && kind != FaultKind::Link {
                 return Ok(all);
@@ -298,6 +334,9 @@ impl FaultTable {
             given.as_str().map(str::to_ascii_lowercase).as_deref(),
             given.as_array(),
         ) {
+            (Some("leader"), _) if limits.has_secret => {
+                return Err(refused("a cluster with a secret has no leader"));
+            }
             (Some("leader"), _) if kind == FaultKind::Link => vec![0],
             (Some("leader"), _) => return Ok(Victims::Leader),
             (Some("half"), _) => (count - count / 2..count).collect(),
@@ -312,7 +351,9 @@ impl FaultTable {
             1 | 3.. if kind == FaultKind::Link => {
                 Err(refused("a link needs two nodes, such as [1, 3]"))
             }
-            2.. if kind == FaultKind::LoseDisk => Err(refused("only one node can lose its disk")),
+            2.. if kind == FaultKind::LoseDisk && !limits.has_secret => {
+                Err(refused("only one node can lose its disk"))
+            }
             all if all == count && matches!(kind, FaultKind::Partition { .. }) => {
                 Err(refused("a partition needs nodes on both sides"))
             }
@@ -345,6 +386,7 @@ mod tests {
     use super::*;
 
     const LIMITS: FaultLimits = FaultLimits {
+        has_secret: false,
         nodes: 5,
         is_local: true,
         has_two_programs: false,
@@ -356,11 +398,29 @@ mod tests {
             nodes: 3,
             is_local: false,
             has_two_programs: false,
+            has_secret: false,
         };
 
-        let rounds = EXAMPLES.map(|(name, _)| load(Path::new(name), limits).unwrap().len());
+        let rounds =
+            ["loss", "leader", "wan"].map(|name| load(Path::new(name), limits).unwrap().len());
 
         assert_eq!(rounds, [1, 4, 1]);
+    }
+
+    #[test]
+    fn example_for_secrets_needs_a_cluster_with_one() {
+        let load = |has_secret| {
+            load(
+                Path::new("secret"),
+                FaultLimits {
+                    has_secret,
+                    ..LIMITS
+                },
+            )
+        };
+
+        assert_eq!(load(true).unwrap().len(), 10);
+        assert!(load(false).is_err());
     }
 
     #[test]

@@ -91,14 +91,12 @@ fn status(field: &str) -> Option<String> {
 
 /// Mounts a directory on itself. [`unmount`] then also removes what nodes have mounted in it.
 pub(super) fn mount_on_itself(directory: &Path) -> io::Result<()> {
+    mount_on(directory, directory)
+}
+
+pub(super) fn mount_on(source: &Path, target: &Path) -> io::Result<()> {
     let none = None::<&str>;
-    Ok(mount(
-        Some(directory),
-        directory,
-        none,
-        MsFlags::MS_BIND,
-        none,
-    )?)
+    Ok(mount(Some(source), target, none, MsFlags::MS_BIND, none)?)
 }
 
 /// Removes the mount of a directory and all mounts in it.

@@ -5,6 +5,7 @@ mod disks;
 mod isolation;
 pub mod launcher;
 mod routers;
+pub(crate) mod secret;
 pub(crate) mod settings;
 pub mod watchdog;
 
@@ -124,6 +125,8 @@ pub struct LocalCluster {
     hosts: Vec<VirtualHost>,
     nat: NatLayout,
     watchdog: Option<Watchdog>,
+    /// `None` in a cluster with tokens.
+    secrets: Option<secret::ClusterSecrets>,
 }
 
 impl LocalCluster {
@@ -155,6 +158,7 @@ impl LocalCluster {
             hosts: Vec::new(),
             nat: NatLayout::default(),
             watchdog: None,
+            secrets: None,
         })
     }
 
@@ -237,7 +241,7 @@ impl LocalCluster {
             Some(_) => (self.own_address(index), 9338, "none"),
             None => (address(LOOPBACK, index), 0, "none"),
         };
-        let node = &mut self.nodes[index];
+        let node = &self.nodes[index];
         let failed = |source| LocalError::System {
             operation: format!("cannot start {}", node.name),
             source,
@@ -260,6 +264,7 @@ impl LocalCluster {
             command.arg("--config").arg(file);
         }
         start.add_to(&mut command);
+        self.add_secret(index, &mut command);
         // Ctrl-C in the terminal reaches only this process, which then stops the nodes.
         command.process_group(0);
         let child = match host {
@@ -273,7 +278,7 @@ impl LocalCluster {
         if self.keep {
             child.detach();
         }
-        node.child = Some(child);
+        self.nodes[index].child = Some(child);
         Ok(())
     }
 

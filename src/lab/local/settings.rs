@@ -7,8 +7,12 @@ use weft_core::netdb::GossipSettings;
 use weft_daemon::config::{Config, ConfigError, HostDefaults, Settings};
 
 /// The settings that differ between nodes, or would connect them with the machine.
-const RESERVED: [&str; 14] = [
+const RESERVED: [&str; 18] = [
     "advertise",
+    "cluster",
+    "ephemeral",
+    "secret",
+    "secret-file",
     "data-dir",
     "dns",
     "docker",
@@ -44,6 +48,8 @@ pub(crate) struct NodeSettings {
     values: SettingValues,
     pub(crate) config: Config,
     pub(crate) gossip: GossipSettings,
+    /// Whether the nodes form their cluster from a secret.
+    pub(crate) has_secret: bool,
 }
 
 impl NodeSettings {
@@ -67,6 +73,7 @@ impl NodeSettings {
             config: Config::resolve(settings.layer, &host)
                 .map_err(NodeSettingsError::Combination)?,
             gossip: settings.gossip,
+            has_secret: false,
             values,
         })
     }

@@ -127,7 +127,11 @@ impl Contenders {
             if let Some(owner) = owner {
                 let removed = table.slots[owner]
                     .client
-                    .remove(MAIN, TABLE, &key.as_str().into())
+                    .remove(
+                        table.slots[owner].network(MAIN),
+                        TABLE,
+                        &key.as_str().into(),
+                    )
                     .await;
                 table.record_write(owner, key, None, Some(removed));
             }
@@ -160,7 +164,9 @@ impl ContestedTable {
             for key in self.keys_to_write(node, &listed, &mut rng) {
                 let value = self.new_value(slot);
                 let blob = Blob::from(key.as_str());
-                let put = slot.client.put(MAIN, TABLE, &blob, value.as_str().into());
+                let put = slot
+                    .client
+                    .put(slot.network(MAIN), TABLE, &blob, value.as_str().into());
                 let response = impatience.sometimes(&mut rng, put).await;
                 self.record_write(node, &key, Some(value), response);
                 self.read_back(slot, &blob).await;
@@ -203,7 +209,7 @@ impl ContestedTable {
             let value = self.new_value(slot);
             let response = slot
                 .client
-                .put(MAIN, TABLE, &blob, value.as_str().into())
+                .put(slot.network(MAIN), TABLE, &blob, value.as_str().into())
                 .await;
             self.record_write(node, &key, Some(value), Some(response));
             self.read_back(slot, &blob).await;
@@ -245,7 +251,7 @@ impl ContestedTable {
     /// Returns the values that a node shows, and records their times.
     async fn list(&self, slot: &NodeSlot) -> Result<BTreeMap<String, String>, ClientError> {
         let mut values = BTreeMap::new();
-        for entry in slot.client.entries(MAIN, TABLE).await? {
+        for entry in slot.client.entries(slot.network(MAIN), TABLE).await? {
             self.record_read(&entry);
             values.insert(text(&entry.key), text(&entry.value));
         }
@@ -254,7 +260,7 @@ impl ContestedTable {
 
     /// Records the time of a new entry, unless another entry already hides it.
     async fn read_back(&self, slot: &NodeSlot, key: &Blob) {
-        if let Ok(entry) = slot.client.entry(MAIN, TABLE, key).await {
+        if let Ok(entry) = slot.client.entry(slot.network(MAIN), TABLE, key).await {
             self.record_read(&entry);
         }
     }

@@ -47,14 +47,21 @@ pub(super) struct LifetimeClients {
 }
 
 impl LifetimeClients {
-    /// Returns `None` if a node runs a release without lifetimes.
+    /// Returns `None` if a node runs a release without lifetimes, or if the cluster cannot have the endpoints.
     pub(super) async fn start(kind: LifetimeKind, slots: &[NodeSlot]) -> Option<Self> {
+        if kind == LifetimeKind::Endpoint && !slots[0].has_allocator {
+            return None;
+        }
         let ended = watch::Sender::default();
         let mut tasks = JoinSet::new();
         for slot in slots {
             let probe = slot
                 .client
-                .put_all(OF_LIFETIMES, kind.table(), &PutEntries::default())
+                .put_all(
+                    slot.network(OF_LIFETIMES),
+                    kind.table(),
+                    &PutEntries::default(),
+                )
                 .await;
             if matches!(probe, Err(ClientError::Refused(failure)) if failure.code == Code::MethodNotAllowed)
             {
@@ -128,7 +135,7 @@ impl LifetimeClients {
         for NodeSlot { name, client, .. } in &self.slots {
             let keys = BTreeSet::from_iter(
                 client
-                    .entries(OF_LIFETIMES, table)
+                    .entries(self.slots[0].network(OF_LIFETIMES), table)
                     .await?
                     .iter()
                     .map(|entry| text(&entry.key)),
@@ -169,7 +176,7 @@ impl LifetimeKind {
             if !until_leave.is_empty()
                 && slot
                     .client
-                    .endpoint_leave(OF_LIFETIMES, &endpoint)
+                    .endpoint_leave(slot.network(OF_LIFETIMES), &endpoint)
                     .await
                     .is_ok()
             {
@@ -209,7 +216,7 @@ impl LifetimeKind {
         }
         Ok(slot
             .client
-            .put_all(OF_LIFETIMES, self.table(), &request)
+            .put_all(slot.network(OF_LIFETIMES), self.table(), &request)
             .await?)
     }
 }

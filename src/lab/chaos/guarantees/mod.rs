@@ -25,6 +25,7 @@ mod watchers;
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use anyhow::Context;
+use futures_util::future::OptionFuture;
 use serde::Serialize;
 use weft_api::http::types::Blob;
 
@@ -122,16 +123,20 @@ impl GuaranteeClients {
             has_nat: !report.nat.is_empty(),
         };
         let of_reads = complete_reads::check(&reads.reads, &disturbances, &report.nodes, judged);
-        if let Some((expiring, of_endpoints)) =
-            self.expiring.as_ref().zip(self.of_endpoints.as_ref())
-        {
-            let (expiring, of_endpoints) = tokio::join!(
-                expiring.check(round, &mut judged.expiring_entries, limit),
-                of_endpoints.check(round, &mut judged.endpoint_entries, limit),
-            );
-            report.add_result(ChaosCheck::Expiry, expiring);
-            report.add_result(ChaosCheck::EndpointEntries, of_endpoints);
-        }
+        let (expiring, of_endpoints) = tokio::join!(
+            OptionFuture::from(self.expiring.as_ref().map(|clients| clients.check(
+                round,
+                &mut judged.expiring_entries,
+                limit
+            ))),
+            OptionFuture::from(self.of_endpoints.as_ref().map(|clients| clients.check(
+                round,
+                &mut judged.endpoint_entries,
+                limit
+            )))
+        );
+        report.add_result(ChaosCheck::Expiry, expiring.unwrap_or(Ok(())));
+        report.add_result(ChaosCheck::EndpointEntries, of_endpoints.unwrap_or(Ok(())));
         report.add_result(ChaosCheck::LastWriteWins, of_winners);
         report.add_result(ChaosCheck::CompleteReads, of_reads);
         report.add_result(ChaosCheck::CompleteWatches, of_watches);

@@ -109,13 +109,14 @@ impl ReadLog {
     /// Gets the entry of one owner, or lists all. Returns whether the node has served the read.
     async fn read(&self, node: usize, owner: Option<usize>) -> bool {
         let client = &self.slots[node].client;
+        let network = self.slots[node].network(MAIN);
         let called_ms = self.recorder.now_ms();
         let result = match owner {
             Some(owner) => client
-                .entry(MAIN, TABLE, &key(&self.slots[owner]))
+                .entry(network, TABLE, &key(&self.slots[owner]))
                 .await
                 .map(|entry| vec![entry]),
-            None => client.entries(MAIN, TABLE).await,
+            None => client.entries(network, TABLE).await,
         };
         let (entries, response) = match result {
             Ok(entries) => (entries, "an incomplete list"),
@@ -151,14 +152,14 @@ async fn replicate(slots: &[NodeSlot], value: &Blob) -> anyhow::Result<()> {
     for slot in slots {
         let put = slot
             .client
-            .put(MAIN, TABLE, &key(slot), value.clone())
+            .put(slot.network(MAIN), TABLE, &key(slot), value.clone())
             .await;
         put.with_context(|| format!("{} cannot write to the table {TABLE}", slot.name))?;
     }
     for slot in slots {
         let entries = slot
             .client
-            .entries(MAIN, TABLE)
+            .entries(slot.network(MAIN), TABLE)
             .await
             .with_context(|| slot.name.clone())?;
         let current = entries.iter().filter(|entry| entry.value == *value);

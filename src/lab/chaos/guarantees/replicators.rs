@@ -97,10 +97,14 @@ impl DemandLog {
         let key = Blob::from(slot.name.as_str());
         let value = Blob::from(called_ms.to_string().as_str());
         slot.client
-            .put(MAIN, TABLE, &key, value.clone())
+            .put(slot.network(MAIN), TABLE, &key, value.clone())
             .await
             .ok()?;
-        let is_granted = match slot.client.applied_on_at_least(MAIN, WAIT, min_nodes).await {
+        let is_granted = match slot
+            .client
+            .applied_on_at_least(slot.network(MAIN), WAIT, min_nodes)
+            .await
+        {
             Ok(_applied) => true,
             Err(ClientError::Refused(failure)) if failure.code == Code::TimedOut => false,
             Err(_unknown) => return None,
@@ -131,8 +135,9 @@ impl DemandLog {
         rng: &mut StdRng,
     ) -> Vec<usize> {
         let read = |node: usize| {
+            let network = self.slots[node].network(MAIN);
             let client = self.slots[node].client.clone().with_deadline(WAIT);
-            async move { Some((node, client.entry(MAIN, TABLE, key).await.ok()?)) }
+            async move { Some((node, client.entry(network, TABLE, key).await.ok()?)) }
         };
         let mut others = Vec::from_iter((0..self.slots.len()).filter(|node| *node != writer));
         others.shuffle(rng);

@@ -52,7 +52,7 @@ struct ResumingWatcher {
 impl Watchers {
     pub(super) fn start(slots: &[NodeSlot], seed: u64) -> anyhow::Result<Self> {
         let query = WatchQuery {
-            network: MAIN.to_owned(),
+            network: slots[0].network(MAIN).to_owned(),
             table: Some(TableName::new(entries::TABLE)?),
             ..WatchQuery::default()
         };
