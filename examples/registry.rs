@@ -1,4 +1,4 @@
-//! A service registry on three nodes. An instance vanishes when its endpoint leaves, its TTL ends, or its node stops.
+//! A service registry on three nodes. An instance vanishes when it is removed, its TTL ends, or its node stops.
 #![expect(clippy::print_stdout, reason = "an example shows its results")]
 
 use std::{error::Error, time::Duration};
@@ -7,37 +7,27 @@ use weft_node::{Change, Node, Watch};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let local = || Node::builder().listen("127.0.0.1:0");
-    let proxy = local().name("proxy").start().await?;
-    let token = proxy.token().await?;
-    let mut instances = proxy
-        .network("shop")
-        .await?
-        .table("services")?
-        .watch_prefix("web/");
+    let secret = std::env::var("WEFT_SECRET").or(Err(
+        "set WEFT_SECRET to the output of `openssl rand -hex 32`",
+    ))?;
+    let local = |name| {
+        Node::builder()
+            .name(name)
+            .secret(&secret)
+            .listen("127.0.0.1:0")
+    };
+    let proxy = local("proxy").start().await?;
+    let mut instances = proxy.table("services")?.watch_prefix("web/");
     show_next(&mut instances).await?;
 
-    let first = local()
-        .name("first")
-        .join(proxy.address(), &token)
-        .start()
-        .await?;
-    let second = local()
-        .name("second")
-        .join(proxy.address(), &token)
-        .start()
-        .await?;
-    let shop = first.network("shop").await?;
-    let services = shop.table("services")?;
+    let first = local("first").seed(proxy.address()).start().await?;
+    let second = local("second").seed(proxy.address()).start().await?;
+    let services = first.table("services")?;
 
-    println!("An instance that ends with its endpoint:");
-    shop.join("web").await?;
-    services
-        .with_endpoint("web")
-        .put("web/1", "192.0.2.1:80")
-        .await?;
+    println!("An instance that is removed:");
+    services.put("web/1", "192.0.2.1:80").await?;
     show_next(&mut instances).await?;
-    shop.leave("web").await?;
+    services.remove("web/1").await?;
     show_next(&mut instances).await?;
 
     println!("One that is not renewed:");
@@ -48,10 +38,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     show_next(&mut instances).await?;
     show_next(&mut instances).await?;
 
-    println!("One on a node that stops:");
+    println!("One that ends with its node:");
     second
-        .network("shop")
-        .await?
         .table("services")?
         .put("web/3", "192.0.2.2:80")
         .await?;

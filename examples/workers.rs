@@ -1,26 +1,33 @@
-//! The example of the README. Start it once without arguments, and then with the two that it prints.
+//! The example of the README. It needs the variable `WEFT_SECRET`. Its arguments are the addresses of other workers.
 #![expect(clippy::print_stdout, reason = "an example shows its results")]
 
-use weft_node::{Change, Error, Node};
+use tokio::signal::unix::{SignalKind, signal};
+use weft_node::{Change, Node};
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
-    let mut builder = Node::builder().listen("127.0.0.1:0");
-    if let [_, seed, token] = &Vec::from_iter(std::env::args())[..] {
-        builder = builder.join(seed, token);
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let secret = std::env::var("WEFT_SECRET").or(Err("set WEFT_SECRET"))?;
+    let mut builder = Node::builder().secret(secret).listen("127.0.0.1:0");
+    for seed in std::env::args().skip(1) {
+        builder = builder.seed(seed);
     }
     let node = builder.start().await?;
-    println!("join with: {} {}", node.address(), node.token().await?);
+    println!("listening at {}", node.address());
 
-    let workers = node.network("app").await?.table("workers")?;
+    let workers = node.table("workers")?;
     workers.put(node.name(), "idle").await?;
     let mut changes = workers.watch();
-    while let Some(change) = changes.next().await {
-        match change {
-            Change::Put(entry) => println!("+ {entry}"),
-            Change::Removed(entry) => println!("- {entry}"),
-            Change::Synced => println!("the list is complete"),
+    loop {
+        tokio::select! {
+            change = changes.next() => match change {
+                Some(Change::Put(entry)) => println!("+ {entry}"),
+                Some(Change::Removed(entry)) => println!("- {entry}"),
+                Some(Change::Synced) => println!("the list is complete"),
+                None => break,
+            },
+            _ = terminate.recv() => break,
         }
     }
-    node.stop().await
+    Ok(node.stop().await?)
 }

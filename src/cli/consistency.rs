@@ -22,7 +22,7 @@ pub(super) async fn ensure(
     confirmed: bool,
 ) -> Result<(), CliError> {
     if !confirmed {
-        if !output.is_json() && client.status_after_start().await?.leader.is_none() {
+        if !output.is_json() && client.status_after_start().await?.lacks_leader() {
             print_error("no leader: the list may be outdated");
         }
         return Ok(());

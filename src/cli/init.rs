@@ -13,7 +13,7 @@ use weft_core::{
     model::{ClusterId, Name, NodeId},
 };
 use weft_daemon::{
-    config::{Config, HostDefaults, PORT},
+    config::{Config, HostDefaults, PORT, Settings},
     founding::{
         certificate_lifetime, ignore_configured_token, init_cluster, open, write_token_or_clear,
     },
@@ -42,10 +42,13 @@ pub(super) async fn run(
     output: Output,
 ) -> Result<(), CliError> {
     let (file, host) = (args.place.config.clone(), HostDefaults::here());
-    let config = Config::resolve(
-        args.place.layer(global).with_file(file.as_deref(), &host)?,
-        &host,
-    )?;
+    let settings = Settings {
+        layer: args.place.layer(global),
+        ..Settings::default()
+    };
+    let settings = settings.with_file(file.as_deref(), &host)?;
+    let config = Config::resolve(settings.layer, &host)?;
+    settings.secret.resolve(&config, true)?;
     let pools = to_default_pools(&args.default_address_pool);
     if let Err(error) = pools.check() {
         return Err(CliError::Usage(error.to_string()));

@@ -97,8 +97,12 @@ pub(super) async fn compose(
             let built = json!({ "image": image.tag });
             Ok(output.answer(&built, |_| format!("built the image {}", image.tag))?)
         }
-        ComposeCommand::Up { nodes, image } => {
-            let first = compose::up(program, nodes, &image.tag).await?;
+        ComposeCommand::Up {
+            nodes,
+            secret,
+            image,
+        } => {
+            let first = compose::up_with(program, nodes, &image.tag, secret).await?;
             let started = json!({ "image": image.tag, "nodes": nodes, "container": first });
             Ok(output.answer(&started, |_| {
                 format!("{nodes} nodes are up; next: docker exec {first} weft members")

@@ -1,4 +1,4 @@
-//! Command line: one file for each group of commands. All commands except `init`, `up`, `cluster recover`, `doctor`, `docker`, `demo`,
+//! Command line: one file for each group of commands. All commands except `secret`, `init`, `up`, `cluster recover`, `doctor`, `docker`, `demo`,
 //! `compose`, `chaos`, `experiment`, `driver check`, `sim`, `version`, `man` and `completion` are clients of the control API.
 
 mod args;
@@ -165,6 +165,7 @@ async fn dispatch(
     match args.command {
         Command::Init(args) => init::run(args, &global, output).await,
         Command::Up(args) => up::run(*args, &global, output).await,
+        Command::Secret => trust::secret(output),
         Command::Leave { force } => status::leave(&client(), output, force).await,
         Command::Token { rotate } => status::token(&client(), output, rotate).await,
         Command::Status { check, all: true } => status_all::run(&client(), output, check).await,
@@ -216,7 +217,15 @@ async fn dispatch(
         }
         Command::Compose(command) => lab::compose(output, command, &program?).await,
         Command::Chaos(args) => {
-            Ok(Box::pin(chaos::run(output, args.into(), program?, isolated)).await?)
+            let has_secret = args.secret;
+            Ok(Box::pin(chaos::run_with(
+                output,
+                args.into(),
+                has_secret,
+                program?,
+                isolated,
+            ))
+            .await?)
         }
         Command::Experiment(command) => {
             Box::pin(lab::experiment(output, command, program?, isolated)).await

@@ -25,6 +25,8 @@ use super::{
 
 /// Time limit for the answer of the leader.
 pub(super) const VOTERS_WITHIN: Duration = Duration::from_secs(1);
+/// A certificate from a secret is valid for longer than this, and one from a leader for ten years at most.
+const NO_EXPIRY_FROM: Duration = Duration::from_hours(24 * 365 * 50);
 
 pub(super) async fn status(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
     let status = match check {
@@ -44,7 +46,7 @@ pub(super) async fn status(client: &Client, output: Output, check: bool) -> Resu
     if !check {
         return Ok(());
     }
-    let is_usable = status.ready && status.leader.is_some() && !status.disk.full;
+    let is_usable = status.ready && !status.lacks_leader() && !status.disk.full;
     if !is_usable || !status.problems.is_empty() {
         return Err(CliError::Reported(Exit::Unavailable));
     }
@@ -117,6 +119,9 @@ pub(super) fn show_certificate(certificate: &Certificate) -> String {
         let run_out = Tone::Bad.paint("has expired: start the node with --join and --token");
         return format!("certificate of CA {authority} {run_out}");
     };
+    if left > NO_EXPIRY_FROM.as_secs() {
+        return format!("certificate of CA {authority}, does not expire");
+    }
     let left = show_duration(Duration::from_secs(left));
     format!("certificate of CA {authority}, valid for {left}")
 }
@@ -142,7 +147,7 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         let text = format!("no space left for {file}: free some space");
         ("disk", Tone::Bad.paint(&text))
     });
-    let lines = [
+    let mut lines = vec![
         (
             "node",
             format!("{} {}, {readiness}, up {up}", status.name, status.node),
@@ -150,14 +155,26 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         ("cluster", show_cluster(status)),
         ("address", status.address.to_string()),
         ("version", status.version.clone()),
-        ("leader", leader),
-        ("raft", show_raft(status)),
-        ("voters", show_voters(&status.raft, names, voters)),
-        ("members", show_members(&status.members)),
-        ("networks", show_networks(status)),
-        ("endpoints", status.endpoints.to_string()),
-        ("trust", show_trust(status)),
     ];
+    if status.has_allocator() {
+        lines.extend([
+            ("leader", leader),
+            ("raft", show_raft(status)),
+            ("voters", show_voters(&status.raft, names, voters)),
+            ("members", show_members(&status.members)),
+            ("networks", show_networks(status)),
+            ("endpoints", status.endpoints.to_string()),
+        ]);
+    } else {
+        lines.extend([
+            (
+                "allocator",
+                "none: the cluster has the tables of _cluster, but no networks".to_owned(),
+            ),
+            ("members", show_members(&status.members)),
+        ]);
+    }
+    lines.push(("trust", show_trust(status)));
     let clock = status.clock.as_ref().and_then(show_clock);
     let clock = clock.map(|clock| ("clock", clock));
     let problems = status.problems.iter();

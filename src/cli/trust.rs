@@ -1,4 +1,4 @@
-//! `weft keys` and `weft node`.
+//! `weft secret`, `weft keys` and `weft node`.
 
 use weft_api::{
     client::Client,
@@ -8,6 +8,7 @@ use weft_api::{
     },
 };
 use weft_core::model::Name;
+use weft_transport::trust::SharedSecrets;
 
 use super::{
     args::{KeysCommand, NodeCommand},
@@ -18,6 +19,11 @@ use super::{
     status::show_certificate,
     transitions,
 };
+
+pub(super) fn secret(output: Output) -> Result<(), CliError> {
+    let secret = SharedSecrets::generate().map_err(anyhow::Error::from)?;
+    Ok(output.answer(&serde_json::json!({ "secret": secret }), |_| secret.clone())?)
+}
 
 pub(super) async fn keys(
     client: &Client,

@@ -62,6 +62,10 @@ async fn known_boot(handle: &Handle, dialer: &Dialer) -> Result<Option<Boot>, St
         members.retain(|member| member.state != MemberStatus::Left);
         let members = nearest_first(own.node, members, |member| member.node);
         let Some(at) = turn.checked_rem(members.len()) else {
+            // With a shared secret, a node knows no member before its search has found one.
+            if dialer.tls().has_shared_secret() {
+                continue;
+            }
             break;
         };
         let reply = ask(dialer, members[at].node, members[at].addr).await;

@@ -15,7 +15,7 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use tokio::{
     net::{TcpListener, UdpSocket},
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -30,11 +30,11 @@ use weft_containers::docker::{
 };
 use weft_controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams};
 use weft_core::{
-    membership::MemberStatus,
+    membership::{MemberStatus, MemberUpdate},
     model::{Boot, Generation, Hlc},
     netdb, node,
     tables::NODES,
-    wire::renewal::CertificateStatus,
+    wire::{renewal::CertificateStatus, signature::ChecksumSigner},
 };
 use weft_dataplane::Kernel;
 use weft_dns::{self as dns, Upstream};
@@ -61,11 +61,13 @@ use super::{
     member::LocalMember,
     node_names,
     paths::{self, PathKeeper, first_contact, public_addresses},
-    recent_boot, recovery, stale,
+    recent_boot, recovery,
+    seed_search::SeedSearch,
+    stale,
     threads::{CallDispatcher, ProtocolThread, ProtocolThreads, run_on},
     token_file,
 };
-use crate::config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected};
+use crate::config::{Config, ContainerDns, HostDefaults, Profile, Seed, is_docker_expected};
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -78,6 +80,8 @@ const LOADED_WITHIN: Duration = Duration::from_secs(2);
 /// How long a node with an expired certificate waits for the time of the other members, and the interval of the check.
 const COMPARED_WITHIN: Duration = Duration::from_secs(10);
 const COMPARE_EVERY: Duration = Duration::from_millis(100);
+/// How long the start of a node with a shared secret waits for a first member. Reads wait longer.
+const CONTACTED_WITHIN: Duration = Duration::from_secs(1);
 /// Interval between checks whether the node is ready.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
@@ -112,7 +116,7 @@ pub struct Daemon {
     advertised: Advertised,
     /// Receives the next address, when it must change.
     moved: oneshot::Receiver<IpAddr>,
-    /// Cancelled when the node needs a greater boot number.
+    /// Cancelled when the node needs a greater boot number, or another id.
     outdated_boot: CancellationToken,
     /// Receives the error of a check of the identity after the start.
     refused: oneshot::Receiver<DaemonError>,
@@ -133,6 +137,8 @@ pub struct Daemon {
     stop_loop: CancellationToken,
     tls: Tls,
     threads: Arc<ProtocolThreads>,
+    /// `None` in a cluster with tokens.
+    pub(super) seed_search: Option<Arc<SeedSearch>>,
 }
 
 impl Daemon {
@@ -148,7 +154,10 @@ impl Daemon {
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
-        let tls = tls.map_err(anyhow::Error::from)?;
+        let has_secret = store.has_shared_secret()?;
+        let tls = tls
+            .map_err(anyhow::Error::from)?
+            .with_shared_secret(has_secret);
         let StartOptions {
             publish_ports,
             gossip,
@@ -240,12 +249,27 @@ impl Daemon {
             .streams
             .adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
         let tcp = tcp.map_err(anyhow::Error::from)?;
-        if is_new && remembered.is_empty() {
+        if has_secret {
+            handle
+                .use_shared_secret()
+                .await
+                .map_err(anyhow::Error::from)?;
+        } else if is_new && remembered.is_empty() {
             handle.mark_founded().await.map_err(anyhow::Error::from)?;
         }
         let restored = handle.restore_path_history(history).await;
         restored.map_err(anyhow::Error::from)?;
-        known_members::restore(&handle, remembered).await?;
+        // With a shared secret, most members of the last run may be gone for good. The search asks their addresses.
+        let last_others = if has_secret {
+            Some(Vec::from_iter(
+                remembered
+                    .into_iter()
+                    .filter(|other| other.identity.node != member.identity.node),
+            ))
+        } else {
+            known_members::restore(&handle, remembered).await?;
+            None
+        };
         let streams = RaftStreams::new(handle.clone(), dialer.clone());
         let removed = streams.removed();
         let (raft, cluster_log) = start_raft(
@@ -342,6 +366,7 @@ impl Daemon {
             stop_loop,
             tls: tls.clone(),
             threads,
+            seed_search: None,
         };
         daemon.serve_streams(tcp, tls.clone(), paths);
         if is_new && daemon.overlay.encryption().is_some() {
@@ -355,14 +380,18 @@ impl Daemon {
             asked.await.map_err(anyhow::Error::from)?;
         }
         daemon.open(listeners, tls, clients, config);
-        daemon.spawn_background_tasks(cluster_log, removed);
+        daemon.spawn_background_tasks(cluster_log, removed, last_others);
         if embedding.is_none() {
             daemon.spawn_tasks_of_process();
         }
         if !is_settled {
             daemon.check_boot(dialer.clone(), boot);
         }
-        daemon.search_members(config, dialer.clone(), unchecked, refusals);
+        let seeds = embedding.map_or_else(
+            || watch::Sender::new(config.join.clone()),
+            |embedding| embedding.seeds.clone(),
+        );
+        daemon.search_members(seeds, dialer.clone(), unchecked, refusals);
         daemon.follow_address(config, dialer, moves);
         Ok(daemon)
     }
@@ -458,8 +487,8 @@ impl Daemon {
     }
 
     fn search_members(
-        &self,
-        config: &Config,
+        &mut self,
+        seeds: watch::Sender<Vec<Seed>>,
         dialer: Dialer,
         unchecked: Option<PendingCheck>,
         refusals: oneshot::Sender<DaemonError>,
@@ -468,16 +497,26 @@ impl Daemon {
             controller: self.controller.clone(),
             handle: self.handle.clone(),
             dialer,
-            seeds: config.join.clone(),
+            seeds,
             advertised: self.advertised,
         };
+        let has_tokens = !self.tls.has_shared_secret();
+        if !has_tokens {
+            let seed_search = Arc::new(SeedSearch::new(
+                search.clone(),
+                self.store.clone(),
+                self.outdated_boot.clone(),
+            ));
+            self.seed_search = Some(seed_search.clone());
+            self.spawn(async move { seed_search.run().await });
+        }
         self.spawn(async move {
             if let Some(check) = unchecked
                 && let Err(error) = check.complete(&search).await
             {
                 // The receiver is dropped only when the daemon stops.
                 let _ = refusals.send(error);
-            } else if let Err(stopped) = search.run().await {
+            } else if has_tokens && let Err(stopped) = search.run().await {
                 tracing::debug!(%stopped, "stopped the search for members");
             }
         });
@@ -536,6 +575,7 @@ impl Daemon {
         &mut self,
         cluster_log: mpsc::Receiver<ClusterLogUpdate>,
         removed: CancellationToken,
+        last_others: Option<Vec<MemberUpdate>>,
     ) {
         let refusals = self
             .controller
@@ -569,6 +609,7 @@ impl Daemon {
         self.tasks.spawn(known_members::remember(
             self.handle.clone(),
             self.store.clone(),
+            last_others,
             self.stop_services.clone(),
         ));
     }
@@ -576,7 +617,10 @@ impl Daemon {
     /// Starts the tasks that use signals, global state or the runtime directory.
     fn spawn_tasks_of_process(&self) {
         self.spawn(super::panics::report(self.controller.reachability.clone()));
-        self.spawn(node_names::follow(self.handle.clone()));
+        self.spawn(node_names::follow(
+            self.handle.clone(),
+            self.controller.context.has_allocator(),
+        ));
         self.spawn(super::clock_step::follow(super::clock_step::file(
             &self.socket,
         )));
@@ -605,6 +649,10 @@ impl Daemon {
         let published = || self.handle.record(NODES, self.member.identity.node);
         while published().await.map_err(anyhow::Error::from)?.is_none() {
             sleep(ASK_EVERY).await;
+        }
+        if let Some(search) = &self.seed_search {
+            // A node also starts if no seed answers.
+            let _ = timeout(CONTACTED_WITHIN, search.until_contacted()).await;
         }
         Ok(())
     }
@@ -664,9 +712,16 @@ impl Daemon {
         }
     }
 
-    /// Stops all parts: the servers first, the event loop last. A leader transfers its leadership.
+    /// Stops all parts: the servers first, the event loop last. A leader transfers its leadership, and a node without a data
+    /// directory leaves.
     pub async fn stop(self, ended: ExitReason) -> Result<(), DaemonError> {
         let (store, node) = (self.store.clone(), self.member.identity.node);
+        if ended == ExitReason::Signal
+            && node.is_ephemeral()
+            && let Err(error) = self.controller.leave_as_ephemeral().await
+        {
+            tracing::debug!(%error, "cannot leave the cluster: the other members remove this node");
+        }
         if ended == ExitReason::Removed {
             last_error::record(self.store.directory(), &known_members::removed());
         } else if ended == ExitReason::Left {
@@ -829,7 +884,11 @@ fn node_config(
         boot,
         generation,
         keyring: member.identity.ring.keys.clone(),
-        signer: tls.signer().clone(),
+        signer: if tls.has_shared_secret() {
+            Arc::new(ChecksumSigner::new(member.identity.node))
+        } else {
+            tls.signer().clone()
+        },
         newest: config.wire_version,
         membership: config.membership.clone(),
         netdb,

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use weft_api::http::{UnixServer, types::Code};
 use weft_containers::docker::{engine, plugin as docker};
 use weft_controller::{
-    BENCH_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY,
-    reads_actions,
+    BENCH_CAPABILITY, BUILT_IN_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY,
+    PLUGIN_UPDATE_CAPABILITY, reads_actions,
 };
 use weft_core::{
     model::{Name, NetworkId, NodeId, Vtep},
@@ -198,6 +198,7 @@ pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
                 PATHS_CAPABILITY,
                 POLICY_CAPABILITY,
                 EPHEMERAL_CAPABILITY,
+                BUILT_IN_CAPABILITY,
             ]
             .map(name),
         )

@@ -135,6 +135,8 @@ async fn ask_members(
             () = &mut late, if others.is_some() => None,
         };
         match reply {
+            // Further answers could only show a removal, and a member that has just crashed would delay the start.
+            Some(Ok(reply)) if dialer.tls().has_shared_secret() => return Ok(vec![reply]),
             Some(Ok(reply)) => replies.push(reply),
             Some(Err(error)) if is_removal_error(&error) => return Err(removed()),
             Some(Err(_no_answer)) => {}

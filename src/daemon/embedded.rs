@@ -16,10 +16,10 @@ use weft_core::{
 };
 use weft_driver::{Overlay, Registry, RegistryError};
 use weft_store::Store;
-use weft_transport::Sockets;
+use weft_transport::{Sockets, trust::SharedSecrets};
 
 use crate::{
-    Daemon, DaemonError, ExitReason, StartOptions, address,
+    Daemon, DaemonError, ExitReason, SeedSearch, StartOptions, address,
     config::{Config, SecretSetting, Seed},
     control::{ControlServer, StartProgress},
     founding, known_members,
@@ -42,6 +42,9 @@ pub struct Embedding {
     pub has_socket: bool,
     pub join_timeout: Duration,
     pub drivers: Vec<RegisterDriver>,
+    pub secrets: Option<SharedSecrets>,
+    /// The seeds that the program has named last.
+    pub seeds: watch::Sender<Vec<Seed>>,
 }
 
 /// The current or last start.
@@ -52,6 +55,8 @@ pub struct EmbeddedState {
     pub address: SocketAddr,
     /// `None` while the daemon starts again, and after its end.
     pub api: Option<LocalApi>,
+    /// Also `None` in a cluster with tokens.
+    pub search: Option<Arc<SeedSearch>>,
 }
 
 impl Embedding {
@@ -84,8 +89,8 @@ impl Embedding {
         } else {
             Store::in_memory()?
         };
+        self.seeds.send_replace(config.join.clone());
         let mut daemon = EmbeddedDaemon {
-            seeds: config.join.clone(),
             embedding: self,
             config,
             store,
@@ -105,8 +110,7 @@ impl Embedding {
 struct EmbeddedDaemon {
     embedding: Embedding,
     config: Config,
-    /// Those that the program has named.
-    seeds: Vec<Seed>,
+
     store: Store,
 }
 
@@ -144,6 +148,7 @@ impl EmbeddedDaemon {
             name: up.name.clone(),
             address: up.address,
             api: Some(api.clone()),
+            search: daemon.seed_search.clone(),
         };
         state.send_replace(Some(running.clone()));
 
@@ -153,15 +158,11 @@ impl EmbeddedDaemon {
             .unwrap_or(Ok(ExitReason::Signal));
         state.send_replace(Some(EmbeddedState {
             api: None,
+            search: None,
             ..running
         }));
         let reason = *ended.as_ref().unwrap_or(&ExitReason::Signal);
-        if reason == ExitReason::Signal
-            && self.is_ephemeral()
-            && let Err(error) = api.controller().leave_as_ephemeral().await
-        {
-            tracing::debug!(%error, "cannot leave the cluster: the other members remove this node");
-        }
+
         if let Ok(current) = api.controller().members.labels().await {
             // The next start must not undo a change of the program. The store has the changed labels.
             let unchanged = self
@@ -203,13 +204,18 @@ impl EmbeddedDaemon {
         }
         let listeners = Listeners::open(config, control).await?;
         let is_new = store.identity()?.is_none();
-        let may_found = !member::may_join(config);
+        let may_found = embedding.secrets.is_none() && !member::may_join(config);
+        let joins = embedding.secrets.is_none() && !may_found;
+        let without_seeds = Config {
+            join: Vec::new(),
+            ..config.clone()
+        };
         // Unlike a service at a boot, a program must not wait for ever.
         if is_new
-            && may_found
+            && !joins
             && timeout(
                 embedding.join_timeout,
-                address::choose(config, sockets.addr, (NodeId::CLUSTER, &[])),
+                address::choose(&without_seeds, sockets.addr, (NodeId::CLUSTER, &[])),
             )
             .await
             .is_err()
@@ -217,17 +223,18 @@ impl EmbeddedDaemon {
             let message = "this host has no address for other nodes, or its advertised name has none: set --listen, for example to 127.0.0.1:0";
             return Err(Failure::new(Code::TimedOut, message).into());
         }
-        let limit = if is_restart || may_found {
+        let limit = if is_restart || !joins {
             Duration::MAX
         } else {
             embedding.join_timeout
         };
-        let Ok(member) = timeout(
-            limit,
-            LocalMember::find(config, store, &sockets, may_found, &progress),
-        )
-        .await
-        else {
+        let member = async {
+            match &embedding.secrets {
+                Some(secrets) => LocalMember::with_secret(config, store, secrets),
+                None => LocalMember::find(config, store, &sockets, may_found, &progress).await,
+            }
+        };
+        let Ok(member) = timeout(limit, member).await else {
             let message = format!(
                 "the node has not joined within {limit:?}: {}",
                 progress.step()
@@ -249,7 +256,7 @@ impl EmbeddedDaemon {
             &progress,
         ))
         .await?;
-        let daemon = crate::until_up(daemon, is_new && !may_found).await?;
+        let daemon = crate::until_up(daemon, is_new && joins).await?;
         if may_found && self.is_ephemeral() {
             let token = daemon
                 .local_api()
@@ -280,7 +287,14 @@ impl EmbeddedDaemon {
             host: member.identity.addr.ip().to_string(),
             port: member.identity.addr.port(),
         });
-        self.config.join = self.seeds.iter().cloned().chain(known).collect();
+        self.config.join = self
+            .embedding
+            .seeds
+            .borrow()
+            .iter()
+            .cloned()
+            .chain(known)
+            .collect();
         self.store.clear_membership()?;
         Ok(ControlFlow::Continue(()))
     }

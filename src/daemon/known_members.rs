@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::{
     net::TcpListener,
+    sync::watch,
     time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -37,9 +38,9 @@ const WRITE_PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
 /// Pause after a failed write of the member list.
 const WRITE_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Time limit for a response of a possible duplicate of this node, or of a seed.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of remembered addresses that are contacted at a time.
-const CONCURRENT_REQUESTS_MAX: usize = 32;
+pub(super) const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Interval at which the seeds are asked while no other member is alive.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which the seeds are asked while other members are alive.
@@ -93,11 +94,12 @@ pub(super) async fn ask(
 /// It contacts the seeds and every remembered address, and accepts any member that responds there. While others are alive, it
 /// contacts only seeds that are not among them, at a longer interval: after a long partition, both sides may have outdated
 /// addresses of each other.
+#[derive(Clone)]
 pub(super) struct MemberSearch {
     pub(super) controller: Controller,
     pub(super) handle: Handle,
     pub(super) dialer: Dialer,
-    pub(super) seeds: Vec<Seed>,
+    pub(super) seeds: watch::Sender<Vec<Seed>>,
     pub(super) advertised: Advertised,
 }
 
@@ -117,7 +119,7 @@ impl MemberSearch {
                 continue;
             }
             asked = Instant::now();
-            let seeds = member::resolve(&self.seeds, &log).await;
+            let seeds = self.resolve_seeds(&log).await;
             let mut addresses: BTreeSet<SocketAddr> = seeds.into_iter().collect();
             if is_alone {
                 addresses.extend(self.remembered(&self.handle.members().await?, turn));
@@ -142,7 +144,7 @@ impl MemberSearch {
         log: &RetryLog,
         turn: usize,
     ) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
-        let mut addresses = member::resolve(&self.seeds, log).await;
+        let mut addresses = self.resolve_seeds(log).await;
         let members = self.handle.members().await?;
         addresses.extend(self.remembered(&members, turn));
         // If all addresses have changed, another member may have found this node.
@@ -163,9 +165,22 @@ impl MemberSearch {
             .collect())
     }
 
+    async fn resolve_seeds(&self, log: &RetryLog) -> Vec<SocketAddr> {
+        let seeds = self.seeds.borrow().clone();
+        member::resolve(&seeds, log).await
+    }
+
     async fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
-        let asked = self.dialer.tls().node_at(addr, ANSWER_WITHIN);
-        self.dialer.connect_with(addr, asked).await.ok()
+        self.node_within(addr, ANSWER_WITHIN).await.ok()
+    }
+
+    pub(super) async fn node_within(
+        &self,
+        addr: SocketAddr,
+        limit: Duration,
+    ) -> Result<NodeId, StreamError> {
+        let asked = self.dialer.tls().node_at(addr, limit);
+        self.dialer.connect_with(addr, asked).await
     }
 
     /// Returns the next few addresses at which members were last seen. Another member may have one of them now, or the former
@@ -198,6 +213,19 @@ impl MemberSearch {
         if alive.contains(&there) {
             return None;
         }
+        Some((
+            addr,
+            self.members_of(there, addr, ANSWER_WITHIN).await.ok()?,
+        ))
+    }
+
+    /// Returns the member list of a node that this one does not know as alive.
+    pub(super) async fn members_of(
+        &self,
+        there: NodeId,
+        addr: SocketAddr,
+        limit: Duration,
+    ) -> Result<Vec<MemberUpdate>, StreamError> {
         // That node then knows this one, and at which address it was reached. Release 0.1.0 only sends its member list.
         let checked = self
             .controller
@@ -207,9 +235,12 @@ impl MemberSearch {
         if let Err(error) = &checked {
             tracing::debug!(%addr, %error, "the member cannot check the address of this node");
         }
-        let reply =
-            (self.dialer).call_directly(there, addr, Service::Sync, MEMBERS_REQUEST, ANSWER_WITHIN);
-        let members = decode_member_list(&reply.await.ok()?).ok()?;
+        let reply = (self.dialer).call_directly(there, addr, Service::Sync, MEMBERS_REQUEST, limit);
+        let members =
+            decode_member_list(&reply.await?).map_err(|malformed| StreamError::BadAnswer {
+                addr,
+                reason: malformed.to_string(),
+            })?;
         let is_behind_nat =
             checked.is_ok_and(|checked| !checked.at_advertised && !checked.at_source);
         let mut advertised = members.iter().map(|member| member.identity);
@@ -222,9 +253,10 @@ impl MemberSearch {
             .tunnels
             .contains_key(&there);
         if is_behind_nat || is_translated || has_tunnel {
-            self.handle.add_member_address(there, addr).await.ok()?;
+            // The caller notices a stop with its next request.
+            let _ = self.handle.add_member_address(there, addr).await;
         }
-        Some((addr, members))
+        Ok(members)
     }
 }
 
@@ -240,7 +272,14 @@ pub(super) fn store_address(store: &Store, node: NodeId, ip: IpAddr) -> Result<(
 }
 
 /// Stores the member list after each change, and once more at the end.
-pub(super) async fn remember(handle: Handle, store: Store, stop: CancellationToken) {
+///
+/// With a shared secret, a node forgets members that stay away. It then stores `last_others`, the last ones that it has known.
+pub(super) async fn remember(
+    handle: Handle,
+    store: Store,
+    mut last_others: Option<Vec<MemberUpdate>>,
+    stop: CancellationToken,
+) {
     let mut changed = handle.members_changed();
     let (log, mut is_last) = (RetryLog::default(), false);
     // The first list contains the address of this node, which it keeps at the next start.
@@ -250,9 +289,17 @@ pub(super) async fn remember(handle: Handle, store: Store, stop: CancellationTok
             () = stop.cancelled() => true,
             reported = changed.changed() => reported.is_err(),
         };
-        let Ok(members) = handle.member_states().await else {
+        let Ok(mut members) = handle.member_states().await else {
             return;
         };
+        // This node is the last one in the list.
+        if let Some((last, (_, others))) = last_others.as_mut().zip(members.split_last()) {
+            if others.is_empty() {
+                members.extend_from_slice(last);
+            } else {
+                others.clone_into(last);
+            }
+        }
         let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
         let store = store.clone();
         let written =

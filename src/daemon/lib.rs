@@ -32,6 +32,8 @@ mod paths;
 mod recent_boot;
 #[doc(hidden)]
 pub mod recovery;
+mod secret_member;
+mod seed_search;
 mod stale;
 #[cfg(test)]
 mod tests;
@@ -52,6 +54,7 @@ pub use self::{
     drivers::{namespaces, remove_engine_networks, remove_stale_names},
     member::lookup_seed,
     panics::record_panics,
+    seed_search::SeedSearch,
     threads::may_block,
 };
 use weft_core::{
@@ -60,7 +63,7 @@ use weft_core::{
     services::ports::PortRanges,
 };
 use weft_store::Store;
-use weft_transport::Sockets;
+use weft_transport::{Sockets, trust::SharedSecrets};
 
 use self::{
     control::ControlServer, embedded::Embedding, listeners::Listeners, member::LocalMember,
@@ -79,6 +82,21 @@ pub struct StartedNode<'a> {
     pub socket: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<std::net::SocketAddr>,
+}
+
+/// How a node of a cluster with a shared secret starts.
+#[doc(hidden)]
+pub struct SecretStart {
+    secrets: SharedSecrets,
+    /// The store of a node without a data directory. It outlasts a restart.
+    memory: Option<Store>,
+}
+
+impl SecretStart {
+    pub fn new(secrets: SharedSecrets, is_ephemeral: bool) -> Result<Self, DaemonError> {
+        let memory = is_ephemeral.then(Store::in_memory).transpose()?;
+        Ok(Self { secrets, memory })
+    }
 }
 
 /// What a start needs in addition to the [`Config`].
@@ -113,6 +131,7 @@ pub async fn start(
     publish_ports: PortRanges,
     gossip: &GossipSettings,
     relay: RelayMode,
+    secret: Option<&SecretStart>,
     may_found: bool,
     is_requested: bool,
     progress: StartProgress,
@@ -123,8 +142,9 @@ pub async fn start(
         relay,
         ..StartOptions::new(ProtocolThreads::start()?)
     };
-    let started = start_parts(config, options, may_found, is_requested, progress).await;
+    let started = start_parts(config, options, secret, may_found, is_requested, progress).await;
     match &started {
+        _ if secret.is_some_and(|secret| secret.memory.is_some()) => {}
         Ok(_) => last_error::clear(&config.data_dir),
         Err(error) => last_error::record(Some(&config.data_dir), error),
     }
@@ -134,6 +154,7 @@ pub async fn start(
 async fn start_parts(
     config: &Config,
     options: StartOptions<'_>,
+    secret: Option<&SecretStart>,
     may_found: bool,
     is_requested: bool,
     progress: StartProgress,
@@ -142,7 +163,10 @@ async fn start_parts(
     let directory = config.data_dir.clone();
     // The error of a data directory that is in use has priority.
     let control = ControlServer::open(&config.socket, &progress).await;
-    let store = disk_space::wait_for(&progress, move || Store::open(&directory)).await?;
+    let store = match secret.and_then(|secret| secret.memory.clone()) {
+        Some(memory) => memory,
+        None => disk_space::wait_for(&progress, move || Store::open(&directory)).await?,
+    };
     #[cfg(any(debug_assertions, feature = "mutations"))]
     set_test_fault_point(&store);
     #[cfg(any(debug_assertions, feature = "mutations"))]
@@ -151,7 +175,7 @@ async fn start_parts(
     if !is_requested && is_new && store.left()?.is_some() {
         progress.set_left();
     }
-    if !is_requested && (may_found || member::may_join(config)) {
+    if !is_requested && (may_found || secret.is_some() || member::may_join(config)) {
         member::refuse_return(config, &store)?;
     }
     // An occupied port or socket must be detected before any data is written.
@@ -163,7 +187,10 @@ async fn start_parts(
         .map(|docker| docker.unix_server.share());
     let plugin = plugin.transpose().map_err(anyhow::Error::from)?;
     let started = Box::pin(async {
-        let member = LocalMember::find(config, &store, &sockets, may_found, &progress).await?;
+        let member = match secret {
+            Some(secret) => LocalMember::with_secret(config, &store, &secret.secrets)?,
+            None => LocalMember::find(config, &store, &sockets, may_found, &progress).await?,
+        };
         Daemon::start(
             member, is_new, store, sockets, listeners, config, options, &progress,
         )
@@ -174,7 +201,10 @@ async fn start_parts(
         never = early_plugin::refuse_during_waits(plugin, &progress) => match never {},
     };
     progress.begin("publishing its entries");
-    Ok((until_up(daemon, is_new && !may_found).await?, is_new))
+    Ok((
+        until_up(daemon, is_new && !may_found && secret.is_none()).await?,
+        is_new,
+    ))
 }
 
 /// Waits until a node has published its entries, and after a join until the members reach it.

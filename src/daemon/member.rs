@@ -67,6 +67,7 @@ impl LocalMember {
         may_found: bool,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
+        crate::secret_member::check_has_no_secret(config, store)?;
         let identity = match store.identity()? {
             Some(identity) => {
                 log_ignored_name(config, &identity);
@@ -136,7 +137,7 @@ pub(super) fn refuse_return(config: &Config, store: &Store) -> Result<(), Daemon
 
 fn no_cluster_error(config: &Config) -> DaemonError {
     DaemonError::Usage(format!(
-        "{} does not belong to a cluster yet. To initialise one: weft up --init. To join one: weft up --join HOST:PORT --token TOKEN (`weft token` on a member shows the token)",
+        "{} does not belong to a cluster yet. To initialise one: weft up --init. To join one: weft up --join HOST:PORT --token TOKEN (`weft token` on a member shows the token). For a cluster of equal nodes: weft up --secret-file FILE --join HOST",
         config.data_dir.display()
     ))
 }
@@ -147,7 +148,7 @@ fn credentials(identity: &NodeIdentity) -> Result<Credentials, DaemonError> {
     })
 }
 
-fn log_ignored_name(config: &Config, identity: &NodeIdentity) {
+pub(super) fn log_ignored_name(config: &Config, identity: &NodeIdentity) {
     if config.is_name_chosen && identity.name != config.name {
         tracing::warn!(
             name = %identity.name, asked = %config.name,
@@ -269,7 +270,7 @@ async fn token(config: &Config, progress: &StartProgress) -> Result<JoinToken, D
     }
     let Some(path) = &config.token_file else {
         return Err(DaemonError::Usage(
-            "joining needs a token: pass the one that `weft token` shows on a member with --token or --token-file".to_owned(),
+            "joining needs a token: pass the one that `weft token` shows on a member with --token or --token-file. In a cluster with a secret, pass --secret-file".to_owned(),
         ));
     };
     let log = progress.begin_wait(format!("waiting for the join token in {}", path.display()));

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::PoisonError};
 use tracing_mutex::stdsync::Mutex;
 use weft_core::{
     model::{Name, NodeId},
-    tables::MEMBERS,
+    tables::{MEMBERS, NODES, TableRecord},
 };
-use weft_transport::{Handle, Stopped};
+use weft_transport::{Handle, Stopped, TableWatcher};
 
 /// Limit of known names. At the limit, the one with the lowest id is forgotten.
 const NAMES_MAX: usize = 16_384;
@@ -18,12 +18,22 @@ const ID_DIGITS: usize = 16;
 static NAMES: Mutex<BTreeMap<NodeId, Name>> = Mutex::new(BTreeMap::new());
 
 /// Collects the names until the node stops.
-pub(super) async fn follow(handle: Handle) -> Result<(), Stopped> {
-    let mut members = handle.watch_table(MEMBERS);
+pub(super) async fn follow(handle: Handle, has_admissions: bool) -> Result<(), Stopped> {
+    if has_admissions {
+        collect(handle.watch_table(MEMBERS), |record| record.name).await
+    } else {
+        collect(handle.watch_table(NODES), |record| record.name).await
+    }
+}
+
+async fn collect<V: TableRecord>(
+    mut members: TableWatcher<NodeId, V>,
+    name: fn(V) -> Name,
+) -> Result<(), Stopped> {
     loop {
         let rows = members.next().await?.into_rows();
         let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-        names.extend(rows.into_iter().map(|row| (row.key, row.record.name)));
+        names.extend(rows.into_iter().map(|row| (row.key, name(row.record))));
         while names.len() > NAMES_MAX {
             names.pop_first();
         }

@@ -8,9 +8,10 @@ use std::{
     time::Duration,
 };
 
+use tokio::sync::watch;
 use weft_core::model::{Label, Name};
 use weft_daemon::{
-    config::{Config, DataplaneMode, DockerMode, HostDefaults, Layer, SecretSetting},
+    config::{Config, DataplaneMode, DockerMode, HostDefaults, Layer, SecretLayer, SecretSetting},
     embedded::Embedding,
 };
 use weft_driver::{Driver, IpamDriver, NetworkAllocator, Origin};
@@ -24,6 +25,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 #[must_use]
 pub struct NodeBuilder {
     layer: Layer,
+    secret: SecretLayer,
     embedding: Embedding,
     error: Option<Error>,
 }
@@ -36,11 +38,14 @@ impl NodeBuilder {
                 docker: Some(DockerMode::Off),
                 ..Layer::default()
             },
+            secret: SecretLayer::default(),
             embedding: Embedding {
                 has_data_dir: false,
                 has_socket: false,
                 join_timeout: JOIN_TIMEOUT,
                 drivers: Vec::new(),
+                secrets: None,
+                seeds: watch::Sender::default(),
             },
             error: None,
         }
@@ -65,8 +70,32 @@ impl NodeBuilder {
         self
     }
 
-    /// Joins through the member at `HOST:PORT`, with the [token](Node::token) of its cluster. Each call adds a seed. Without one, the
-    /// node founds a cluster.
+    /// Sets the secret of the cluster. All nodes with this secret whose [seeds](Self::seed) connect them form one cluster, in any
+    /// order and without a leader.
+    ///
+    /// A secret is 32 random bytes in hexadecimal digits or base64, as from `weft secret` or `openssl rand -hex 32`. To replace
+    /// it, restart each node with `OLD,NEW`, then with `NEW,OLD`, then with `NEW`.
+    pub fn secret(mut self, secret: impl Display) -> Self {
+        self.secret.secret = Some(SecretSetting(secret.to_string()));
+        self
+    }
+
+    /// Adds `HOST:PORT`, at which the node looks for members for as long as it runs. A name stands for all its addresses, which may
+    /// be stale or include this node. The default port is 9338.
+    pub fn seed(mut self, seed: impl Display) -> Self {
+        let seed = self.parse("seed", seed);
+        self.layer.join.get_or_insert_default().extend(seed);
+        self
+    }
+
+    /// Names a cluster with a [secret](Self::secret). Nodes with different names do not meet. The default is `default`.
+    pub fn cluster(mut self, name: impl Display) -> Self {
+        self.secret.cluster = self.parse("cluster", name);
+        self
+    }
+
+    /// Joins through the member at `HOST:PORT`, with the [token](Node::token) of its cluster. Each call adds a seed. Without a seed or
+    /// a secret, the node founds a cluster.
     pub fn join(mut self, seed: impl Display, token: impl Display) -> Self {
         let seed = self.parse("join", seed);
         self.layer.join.get_or_insert_default().extend(seed);
@@ -136,8 +165,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Starts the node, and waits until it is a member.
-    pub async fn start(self) -> Result<Node, Error> {
+    /// Starts the node, and waits until it is a member. With a secret, it also starts if no seed answers.
+    pub async fn start(mut self) -> Result<Node, Error> {
         if let Some(error) = self.error {
             return Err(error);
         }
@@ -146,8 +175,17 @@ impl NodeBuilder {
             ..HostDefaults::default()
         };
         let config = Config::resolve(self.layer, &host).map_err(Error::invalid)?;
+        self.embedding.secrets = self.secret.resolve(&config, false)?;
+        if !config.join.is_empty() && config.token.is_none() && self.embedding.secrets.is_none() {
+            return Err(Error::invalid("a seed needs the `secret` of its cluster"));
+        }
+        let seeds = self.embedding.seeds.clone();
         let (thread, runtime) = runtime::start(self.embedding, config).await?;
-        Ok(Node { runtime, thread })
+        Ok(Node {
+            runtime,
+            thread,
+            seeds,
+        })
     }
 
     fn parse<T: FromStr<Err: Display>>(&mut self, setting: &str, value: impl Display) -> Option<T> {

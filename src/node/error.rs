@@ -47,6 +47,8 @@ pub enum ErrorKind {
     Stopped,
     /// Any other cause, such as an error of the disk or of a driver.
     Other,
+    /// The cluster was formed from a secret, so it has no networks and no join tokens.
+    NoAllocator,
 }
 
 /// The codes of the HTTP API that have a more exact kind than their exit code gives.
@@ -142,6 +144,9 @@ impl From<Failure> for Error {
 #[doc(hidden)]
 impl From<ControllerError> for Error {
     fn from(error: ControllerError) -> Self {
+        if error.needs_allocator() {
+            return Self::new(ErrorKind::NoAllocator, error);
+        }
         Failure::from(error).into()
     }
 }

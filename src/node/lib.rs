@@ -1,33 +1,42 @@
 //! Gossip membership and replicated tables in your own program.
 //!
 //! ```no_run
-//! use weft_node::{Change, Error, Node};
+//! use tokio::signal::unix::{SignalKind, signal};
+//! use weft_node::{Change, Node};
 //!
 //! #[tokio::main]
-//! async fn main() -> Result<(), Error> {
-//!     let mut builder = Node::builder().listen("127.0.0.1:0");
-//!     if let [_, seed, token] = &Vec::from_iter(std::env::args())[..] {
-//!         builder = builder.join(seed, token);
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let mut terminate = signal(SignalKind::terminate())?;
+//!     let secret = std::env::var("WEFT_SECRET").or(Err("set WEFT_SECRET"))?;
+//!     let mut builder = Node::builder().secret(secret).listen("127.0.0.1:0");
+//!     for seed in std::env::args().skip(1) {
+//!         builder = builder.seed(seed);
 //!     }
 //!     let node = builder.start().await?;
-//!     println!("join with: {} {}", node.address(), node.token().await?);
+//!     println!("listening at {}", node.address());
 //!
-//!     let workers = node.network("app").await?.table("workers")?;
+//!     let workers = node.table("workers")?;
 //!     workers.put(node.name(), "idle").await?;
 //!     let mut changes = workers.watch();
-//!     while let Some(change) = changes.next().await {
-//!         match change {
-//!             Change::Put(entry) => println!("+ {entry}"),
-//!             Change::Removed(entry) => println!("- {entry}"),
-//!             Change::Synced => println!("the list is complete"),
+//!     loop {
+//!         tokio::select! {
+//!             change = changes.next() => match change {
+//!                 Some(Change::Put(entry)) => println!("+ {entry}"),
+//!                 Some(Change::Removed(entry)) => println!("- {entry}"),
+//!                 Some(Change::Synced) => println!("the list is complete"),
+//!                 None => break,
+//!             },
+//!             _ = terminate.recv() => break,
 //!         }
 //!     }
-//!     node.stop().await
+//!     Ok(node.stop().await?)
 //! }
 //! ```
 //!
-//! A [`Node`] is an ordinary member of a Weft cluster. It needs no root, no file and no daemon. Each [`Network`] has [tables](Table),
-//! of which every node has a copy. An entry belongs to the node that wrote it, and vanishes on all nodes when that one fails.
+//! A [`Node`] is an ordinary member of a Weft cluster. It needs no root, no file and no daemon. All nodes with one
+//! [secret](NodeBuilder::secret) form a cluster, and each has a copy of its [tables](Node::table). A cluster with
+//! [join tokens](NodeBuilder::join) also has [networks](Network).
+//! An entry belongs to the node that wrote it, and vanishes on all nodes when that one fails.
 //!
 //! The node runs on threads of its own, so its futures work with any executor, and a busy program is not reported as down. It logs
 //! through `tracing`. The pages `docs/guides/library.md` and `docs/reference/tables.md` in the repository have the guarantees and the limits.

@@ -1,6 +1,6 @@
 //! Networks and their endpoints.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use weft_api::http::LocalApi;
 use weft_controller::{
@@ -20,8 +20,11 @@ const WAIT_MAX: Duration = Duration::from_hours(24);
 #[derive(Clone)]
 pub struct Network {
     pub(crate) runtime: NodeRuntime,
-    pub(crate) name: Name,
+    pub(crate) name: NetworkName,
 }
+
+/// The name of a network with a record, or that of the built-in one.
+pub(crate) type NetworkName = Arc<str>;
 
 /// The definition of a network. The default is that of `weft network create`: the driver `overlay`, with a free subnet.
 #[derive(Clone, Default, Debug)]
@@ -98,10 +101,10 @@ impl NetworkOptions {
 }
 
 impl Network {
-    pub(crate) fn new(runtime: &NodeRuntime, name: Name) -> Self {
+    pub(crate) fn new(runtime: &NodeRuntime, name: &str) -> Self {
         Self {
             runtime: runtime.clone(),
-            name,
+            name: name.into(),
         }
     }
 
@@ -113,6 +116,7 @@ impl Network {
         let is_compared = options.is_some();
         let request = options.unwrap_or_default().into_request(Name::new(name)?)?;
         let opened = runtime.call(async move |api| {
+            api.controller().context.require_allocator()?;
             let record = find_or_create(&api, &request).await?;
             if is_compared && !request.is_fulfilled_by(&record) {
                 let message = format!(
@@ -123,12 +127,12 @@ impl Network {
             }
             Ok(record.name)
         });
-        Ok(Self::new(runtime, opened.await?))
+        Ok(Self::new(runtime, opened.await?.as_str()))
     }
 
     /// Returns its name.
     pub fn name(&self) -> &str {
-        self.name.as_str()
+        &self.name
     }
 
     /// Returns a table. It need not be created: a table exists while it has entries.
@@ -158,11 +162,7 @@ impl Network {
     pub async fn leave(&self, endpoint: &str) -> Result<(), Error> {
         let name = endpoint.to_owned();
         self.call(async move |api, network| {
-            Ok(api
-                .controller()
-                .endpoints
-                .remove(network.as_str(), &name)
-                .await?)
+            Ok(api.controller().endpoints.remove(&network, &name).await?)
         })
         .await
     }
@@ -172,13 +172,9 @@ impl Network {
         self.call(async |api, network| {
             api.controller()
                 .context
-                .require_entries(Some(network.as_str()))
+                .require_entries(Some(&network))
                 .await?;
-            let all = api
-                .controller()
-                .endpoints
-                .list(Some(network.as_str()))
-                .await?;
+            let all = api.controller().endpoints.list(Some(&network)).await?;
             Ok(all
                 .iter()
                 .filter(|view| view.state == EndpointState::Joined)
@@ -192,7 +188,7 @@ impl Network {
     /// After `limit`, it fails with [`ErrorKind::TimedOut`]; the writes still spread.
     pub async fn replicated(&self, min_nodes: usize, limit: Duration) -> Result<usize, Error> {
         self.call(async move |api, network| {
-            let (result, confirmed) = api.controller().tables.applied(network.as_str(), limit.min(WAIT_MAX), min_nodes).await?;
+            let (result, confirmed) = api.controller().tables.applied(&network, limit.min(WAIT_MAX), min_nodes).await?;
             if result.applied && confirmed >= min_nodes {
                 return Ok(confirmed);
             }
@@ -204,16 +200,14 @@ impl Network {
 
     /// Removes the network with its tables from the cluster. It must have no endpoints.
     pub async fn remove(&self) -> Result<(), Error> {
-        self.call(async |api, network| {
-            Ok(api.controller().networks.remove(network.as_str()).await?)
-        })
-        .await
+        self.call(async |api, network| Ok(api.controller().networks.remove(&network).await?))
+            .await
     }
 
     /// Runs an operation with the name of this network.
     pub(crate) async fn call<T, F>(
         &self,
-        work: impl FnOnce(LocalApi, Name) -> F + Send + 'static,
+        work: impl FnOnce(LocalApi, NetworkName) -> F + Send + 'static,
     ) -> Result<T, Error>
     where
         T: Send + 'static,
@@ -226,17 +220,17 @@ impl Network {
 
 async fn create_and_join(
     api: LocalApi,
-    network: Name,
+    network: NetworkName,
     name: Name,
 ) -> Result<EndpointView, ControllerError> {
     let endpoints = &api.controller().endpoints;
-    let is_new = match endpoints.create(network.as_str(), name.clone(), None).await {
+    let is_new = match endpoints.create(&network, name.clone(), None).await {
         Err(ControllerError::EndpointExists { .. }) => false,
         created => created.map(|_| true)?,
     };
-    let joined = endpoints.join(network.as_str(), name.as_str()).await;
+    let joined = endpoints.join(&network, name.as_str()).await;
     if joined.is_err() && is_new {
-        endpoints.remove(network.as_str(), name.as_str()).await?;
+        endpoints.remove(&network, name.as_str()).await?;
     }
     joined
 }

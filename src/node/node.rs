@@ -2,11 +2,14 @@
 
 use std::{fmt, net::SocketAddr};
 
+use tokio::sync::watch;
 use weft_api::http::LocalApi;
-use weft_core::model::{Label, LabelChange, NodeId};
+use weft_controller::ControllerError;
+use weft_core::model::{Label, LabelChange, NetworkId, NodeId};
+use weft_daemon::config::Seed;
 
 use crate::{
-    Error, Member, Network, NetworkOptions, NodeBuilder, Watch, members,
+    Error, ErrorKind, Member, Network, NetworkOptions, NodeBuilder, Table, Watch, members,
     runtime::{NodeRuntime, NodeThread},
 };
 
@@ -17,6 +20,7 @@ use crate::{
 pub struct Node {
     pub(crate) runtime: NodeRuntime,
     pub(crate) thread: NodeThread,
+    pub(crate) seeds: watch::Sender<Vec<Seed>>,
 }
 
 impl Node {
@@ -40,7 +44,71 @@ impl Node {
         self.runtime.state().address
     }
 
-    /// Returns the secret with which other nodes [join](NodeBuilder::join).
+    /// Returns a table of the built-in network `_cluster`, which needs no leader. A table exists while it has entries.
+    pub fn table(&self, name: &str) -> Result<Table, Error> {
+        Network::new(&self.runtime, NetworkId::BUILT_IN_NAME).table(name)
+    }
+
+    /// Replaces the [seeds](NodeBuilder::seed), for a program with a discovery of its own. Members stay members.
+    ///
+    /// If the node has started without seeds, call this before its first read, which then waits for them.
+    pub async fn set_seeds(
+        &self,
+        seeds: impl IntoIterator<Item = impl fmt::Display>,
+    ) -> Result<(), Error> {
+        let parsed = seeds
+            .into_iter()
+            .map(|seed| seed.to_string().parse::<Seed>());
+        let mut seeds = parsed
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(Error::invalid)?;
+        // Another order of the same seeds causes no requests.
+        seeds.sort_by(|one, other| (&one.host, one.port).cmp(&(&other.host, other.port)));
+        let runtime = self.runtime.clone();
+        let known = self.seeds.clone();
+        self.runtime
+            .call(async move |_| {
+                match runtime.state().search {
+                    Some(search) => search
+                        .set_seeds(seeds)
+                        .await
+                        .map_err(ControllerError::from)?,
+                    None => drop(known.send_replace(seeds)),
+                }
+                Ok(())
+            })
+            .await
+    }
+
+    /// Waits until each address of the seeds belongs to a member or has refused the connection, and this node has the entries of
+    /// these members. A name without addresses counts as refused.
+    ///
+    /// After about 6 s, it fails with [`ErrorKind::TimedOut`], and names the silent addresses: members there may have entries that
+    /// this node lacks. In a cluster with tokens, it only waits for the entries.
+    pub async fn settled(&self) -> Result<(), Error> {
+        let runtime = self.runtime.clone();
+        self.runtime
+            .call(async move |api| {
+                if let Some(search) = runtime.state().search {
+                    let silent = search.silent_seeds().await.map_err(ControllerError::from)?;
+                    if !silent.is_empty() {
+                        return Err(Error::new(
+                            ErrorKind::TimedOut,
+                            format_args!("these seeds do not answer: {}", silent.join(", ")),
+                        ));
+                    }
+                }
+                Ok(api
+                    .controller()
+                    .tables
+                    .list(NetworkId::BUILT_IN_NAME)
+                    .await
+                    .map(drop)?)
+            })
+            .await
+    }
+
+    /// Returns the token with which other nodes [join](NodeBuilder::join). A cluster with a secret has none.
     pub async fn token(&self) -> Result<String, Error> {
         self.runtime
             .call(async |api| {
@@ -86,7 +154,8 @@ impl Node {
             .await
     }
 
-    /// Returns a network, and creates it if the cluster has none with this name. Only its creation needs a leader.
+    /// Returns a network, and creates it if the cluster has none with this name. Only its creation needs a leader. In a
+    /// cluster with a secret, it fails with [`ErrorKind::NoAllocator`].
     pub async fn network(&self, name: &str) -> Result<Network, Error> {
         Network::open(&self.runtime, name, None).await
     }
@@ -111,7 +180,7 @@ impl Node {
         Ok(records
             .await?
             .into_iter()
-            .map(|record| Network::new(&self.runtime, record.name))
+            .map(|record| Network::new(&self.runtime, record.name.as_str()))
             .collect())
     }
 
@@ -120,11 +189,10 @@ impl Node {
         self.runtime
             .call(async |api| {
                 let status = api.status().await?;
+                let lacks_leader = status.lacks_leader();
                 let mut problems = status.problems;
                 problems.extend(
-                    status
-                        .leader
-                        .is_none()
+                    lacks_leader
                         .then(|| "the cluster has no leader, so no node can join".to_owned()),
                 );
                 problems.extend(status.disk.full.then(|| "the disk is full".to_owned()));

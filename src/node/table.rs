@@ -13,7 +13,7 @@ use crate::{Change, Error, Network, Watch, table_watch};
 /// Keys and values that all nodes replicate. A node reads its own copy, and changes only its own entries. Clones are cheap.
 ///
 /// A key has 1 to 256 bytes, and a value up to 64 KiB. A write returns when it is in the data directory, if there is one, and before
-/// [other nodes have it](Network::replicated).
+/// [other nodes have it](Self::replicated).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Table {
@@ -102,7 +102,7 @@ impl Table {
                 Ok(api
                     .controller()
                     .tables
-                    .put_all(network.as_str(), table, entries, options)
+                    .put_all(&network, table, entries, options)
                     .await?)
             })
             .await
@@ -113,14 +113,15 @@ impl Table {
         let table = self.name.clone();
         let key = Key::new(key)?;
         let removed = self.network.call(async |api, network| {
-            optional(
-                api.controller()
-                    .tables
-                    .remove(network.as_str(), table, key)
-                    .await,
-            )
+            optional(api.controller().tables.remove(&network, table, key).await)
         });
         Ok(removed.await?.is_some())
+    }
+
+    /// Waits until all other live nodes, and at least `min_nodes`, have this node's writes. Returns their number. See
+    /// [`Network::replicated`], which it calls for the network of this table.
+    pub async fn replicated(&self, min_nodes: usize, limit: Duration) -> Result<usize, Error> {
+        self.network.replicated(min_nodes, limit).await
     }
 
     /// Returns the entry of a key. Like all reads, it first waits until a new node has the entries of the others.
@@ -128,12 +129,7 @@ impl Table {
         let table = self.name.clone();
         let key = Key::new(key)?;
         let found = self.network.call(async |api, network| {
-            optional(
-                api.controller()
-                    .tables
-                    .get(network.as_str(), table, key)
-                    .await,
-            )
+            optional(api.controller().tables.get(&network, table, key).await)
         });
         Ok(found.await?.map(Entry::of))
     }
@@ -164,7 +160,7 @@ impl Table {
             Ok(api
                 .controller()
                 .tables
-                .entries_in(network.as_str(), table, range)
+                .entries_in(&network, table, range)
                 .await?)
         });
         Ok(listed.await?.into_iter().map(Entry::of).collect())

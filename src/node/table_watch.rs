@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use tokio::{task::coop::consume_budget, time::sleep};
 use weft_controller::ControllerError;
 use weft_core::{
-    model::{Key, Name, TableName},
+    model::{Key, TableName},
     netdb::{EntryChange, EntryView},
 };
 use weft_transport::{Stopped, Watcher, WatcherEvent};
 
 use crate::{
     Entry,
+    network::NetworkName,
     runtime::{NodeRuntime, RETRY_AFTER},
     watch::WatchSender,
 };
@@ -30,7 +31,7 @@ pub enum Change {
 /// Feeds a watch until the network is removed, also across restarts of the daemon.
 pub(crate) async fn follow(
     runtime: NodeRuntime,
-    network: Name,
+    network: NetworkName,
     table: TableName,
     prefix: Vec<u8>,
     sender: WatchSender<Change>,
@@ -45,7 +46,7 @@ pub(crate) async fn follow(
         let watcher = api
             .controller()
             .tables
-            .watch(network.as_str(), Some(table.clone()), prefix.clone(), None)
+            .watch(&network, Some(table.clone()), prefix.clone(), None)
             .await;
         let is_removed = match watcher {
             Ok(watcher) => reported.until_removed(watcher).await.is_ok(),

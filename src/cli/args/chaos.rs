@@ -16,6 +16,7 @@ Examples:
   weft chaos --nodes 10                         random faults; needs no root
   weft chaos --seed 7 --duration 60m            repeatable, for an hour
   weft chaos --scenario leader --report chaos.html
+  weft chaos --secret                           equal nodes without a leader
   sudo weft chaos --nat 3,4,5                   three of the five nodes are behind NAT
   sudo weft chaos --compose                     in the cluster of `weft compose up`
   weft chaos --scenario loss -- weft bench convergence     run a command during the faults";
@@ -25,6 +26,10 @@ pub(crate) struct ChaosArgs {
     /// Number of nodes to start on this machine
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=200))]
     pub(crate) nodes: u8,
+    /// Form the cluster from a secret. It has only tables, and gets further faults: all nodes lose their data, start in a partition or
+    /// without valid seeds, or replace the secret
+    #[arg(long, conflicts_with = "compose")]
+    pub(crate) secret: bool,
     /// Put each of these nodes behind a NAT of its own, such as 3,4,5. Node 1 stays public; needs root on some kernels
     #[arg(
         long,
@@ -46,7 +51,7 @@ pub(crate) struct ChaosArgs {
     /// Configuration file of all nodes, with any setting that they can share
     #[arg(long, value_name = "FILE", conflicts_with = "compose")]
     pub(crate) config: Option<PathBuf>,
-    /// The faults: a TOML file, or one of the examples loss, leader and wan [default: random faults]
+    /// The faults: a TOML file, or one of the examples loss, leader, wan and secret [default: random faults]
     #[arg(long, value_name = "FILE", conflicts_with_all = ["rounds", "duration", "longest"])]
     pub(crate) scenario: Option<PathBuf>,
     /// Seed of the faults and of the clients [default: a random one]

@@ -22,6 +22,9 @@ Examples:
         /// Number of nodes: node1 to node3, and copies of the service `node`
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=200))]
         nodes: u8,
+        /// Form the cluster from a secret, so without a leader and networks. The secret is that in WEFT_SECRET, or a new one
+        #[arg(long)]
+        secret: bool,
         #[command(flatten)]
         image: ImageArgs,
     },

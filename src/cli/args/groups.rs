@@ -14,7 +14,7 @@ const GROUPS: [CommandGroup; 6] = [
     CommandGroup {
         heading: "Cluster",
         commands: &[
-            "up", "init", "token", "leave", "members", "node", "cluster", "keys",
+            "up", "secret", "init", "token", "leave", "members", "node", "cluster", "keys",
         ],
     },
     CommandGroup {

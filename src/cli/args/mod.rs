@@ -59,7 +59,7 @@ use weft_core::{
 use weft_daemon::config::{
     AdvertiseSetting, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen,
     DnsTtl, DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat, Profile,
-    RelayMode, Resolver, SecretSetting, Seed, Settings, WireVersion, WireguardMode,
+    RelayMode, Resolver, SecretLayer, SecretSetting, Seed, Settings, WireVersion, WireguardMode,
 };
 
 const STYLES: Styles = Styles::styled()
@@ -74,7 +74,10 @@ const EVERYWHERE: &str = "Global options";
 const ROOT_EXAMPLES: &str = "\
 Examples:
   weft demo                                   run three nodes on this machine and time each step
-  weft up --init                              initialise a cluster and run its first node
+  weft secret > secret                        create the secret of a cluster of equal nodes
+  weft up --secret-file secret --join HOST    run one of these nodes
+  weft table put _cluster workers a idle      write an entry, which all nodes receive
+  weft up --init                              initialise a cluster with networks, and run its first node
   weft token                                  print the join token for new nodes
   weft up --join n1.example:9338 --token …    run another node
   weft network create app                     create a network
@@ -145,7 +148,8 @@ Examples:
     Init(InitArgs),
     /// Run this node until it is stopped
     #[command(after_help = "\
-A node that is already a member needs no more than `weft up`. A new node either initialises a cluster (--init) or joins one \
+With a secret, all nodes have the same settings and start in any order. Otherwise a node that is already a member needs no more \
+than `weft up`, and a new node either initialises a cluster (--init) or joins one \
 (--join, --token). SIGTERM and SIGINT stop it cleanly; it stays a member and returns with the next `weft up`. To remove it \
 permanently: `weft leave`.
 
@@ -158,8 +162,9 @@ Each option that has an environment variable can also be set in the TOML file of
 The command line overrides the environment, which overrides the file.
 
 Examples:
+  weft up --secret-file secret --join app-headless --ephemeral
   weft up --init
-  weft up --join n1.example:9338 --token weft-1-…
+  weft up --join n1.example:9338 --token weft-1-……
   weft up --join n1.example:9338 --token weft-1-… --replace     this host was installed again
   weft up --listen 10.0.0.7:9338 --data-dir /srv/weft --log weft=debug")]
     Up(Box<UpArgs>),
@@ -178,6 +183,14 @@ Examples:
         #[arg(long)]
         force: bool,
     },
+    /// Print a new secret, from which equal nodes form a cluster
+    #[command(after_help = "\
+The command needs no daemon and stores no data. Each holder of the secret is a member with all rights, so keep it private.
+
+Examples:
+  (umask 077; weft secret > secret)
+  weft up --secret-file secret --join app.example     the same on each host")]
+    Secret,
     /// Show the join token for new nodes
     #[command(after_help = "\
 Examples:
@@ -491,10 +504,23 @@ pub(super) struct UpArgs {
     /// Initialise a cluster first, if this data directory does not belong to one
     #[arg(long, conflicts_with = "join")]
     pub(super) init: bool,
-    /// Join through this member, if this data directory does not belong to a cluster. A member uses the address to find the
-    /// cluster again if all known addresses have changed (repeatable) [default port: 9338]
+    /// Look for members at all addresses of this host (repeatable). With a token, a new node joins through them, and a member
+    /// uses them if all known addresses have changed [default port: 9338]
     #[arg(long, env = "WEFT_JOIN", hide_env_values = true, value_name = "HOST:PORT", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<Seed>)]
     pub(super) join: Vec<Seed>,
+    /// File with the secret of the cluster, as `weft secret` prints it. While the secret is replaced, it has two
+    #[arg(long, env = "WEFT_SECRET_FILE", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
+    pub(super) secret_file: Option<PathBuf>,
+    /// The secret itself, or two with a comma between them. Prefer the variable: other users can read a command line
+    #[arg(long, env = "WEFT_SECRET", hide_env_values = true, allow_hyphen_values = true, value_parser = secret, conflicts_with = "secret_file")]
+    pub(super) secret: Option<SecretSetting>,
+    /// Name of a cluster with a secret; nodes with different names do not meet [default: default]
+    #[arg(long, env = "WEFT_CLUSTER", hide_env_values = true, value_name = "NAME", value_parser = trimmed::<Name>)]
+    pub(super) cluster: Option<Name>,
+    /// Use no data directory: each start is a new member, which leaves when it stops. Needs a secret, and changes the defaults of
+    /// --dataplane and --docker to none and off
+    #[arg(long, env = "WEFT_EPHEMERAL", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    pub(super) ephemeral: bool,
     /// Join under the name of a node that is down, and remove that node: for a host that was installed again
     #[arg(long, env = "WEFT_REPLACE", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub(super) replace: bool,
@@ -735,6 +761,12 @@ impl UpArgs {
         Settings {
             publish_ports: self.publish_ports.take(),
             relay: self.relay,
+            secret: SecretLayer {
+                secret: self.secret.take(),
+                secret_file: self.secret_file.take(),
+                cluster: self.cluster.take(),
+                ephemeral: self.ephemeral.then_some(true),
+            },
             gossip: self.gossip.drain(..).collect(),
             layer: self.layer(global),
         }

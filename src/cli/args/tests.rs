@@ -77,7 +77,7 @@ fn each_setting_of_up_has_its_environment_variable() {
     for (setting, variable) in &variables {
         assert_eq!(*variable, format!("WEFT_{}", setting.to_uppercase()));
     }
-    assert_eq!(variables.len(), 38, "{variables:?}");
+    assert_eq!(variables.len(), 42, "{variables:?}");
 }
 
 #[test]

@@ -18,8 +18,8 @@ use tokio::{
 };
 use weft_api::client::Client;
 use weft_daemon::{
-    self as daemon, ExitReason, StartProgress, StartedNode,
-    config::{Config, HostDefaults},
+    self as daemon, ExitReason, SecretStart, StartProgress, StartedNode,
+    config::{Config, DataplaneMode, DockerMode, HostDefaults},
 };
 
 use self::{notify::SystemdNotifier, watchdog::Watchdog};
@@ -40,10 +40,23 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let (file, host) = (args.place.config.clone(), HostDefaults::here());
     let may_found = args.init;
     let leaves = args.leave_on_terminate;
-    let joins = !args.join.is_empty() || args.token.is_some() || args.place.token_file.is_some();
+    let joins = !args.join.is_empty()
+        || args.token.is_some()
+        || args.place.token_file.is_some()
+        || args.secret.is_some()
+        || args.secret_file.is_some();
     let is_requested = leaves || ((may_found || joins) && Supervisor::find().is_none());
-    let settings = args.settings(global).with_file(file.as_deref(), &host)?;
+    let mut settings = args.settings(global).with_file(file.as_deref(), &host)?;
+    let is_ephemeral = settings.secret.is_ephemeral();
+    if is_ephemeral {
+        settings.layer.dataplane.get_or_insert(DataplaneMode::None);
+        settings.layer.docker.get_or_insert(DockerMode::Off);
+    }
     let config = Config::resolve(settings.layer, &host)?;
+    let secrets = settings.secret.resolve(&config, may_found)?;
+    let secret = secrets
+        .map(|secrets| SecretStart::new(secrets, is_ephemeral))
+        .transpose()?;
     let publish_ports = settings.publish_ports.unwrap_or_default();
     let written_token = config.token_file.as_deref().filter(|_| may_found);
     if let Some(path) = written_token {
@@ -65,74 +78,80 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let notify = SystemdNotifier::from_environment();
     let watchdog = Watchdog::start()?;
 
-    let progress = StartProgress::default();
-    let mut start = Box::pin(daemon::start(
-        &config,
-        publish_ports,
-        &settings.gossip,
-        settings.relay.unwrap_or_default(),
-        may_found,
-        is_requested,
-        progress.clone(),
-    ));
-    let mut early_signal = None;
-    let (mut daemon, is_new) = tokio::select! {
-        started = &mut start => match started {
-            // The operator has ended the membership, so the service has not failed.
-            Err(error) if progress.has_left() && notify.ready(HAS_LEFT) => {
-                tracing::warn!("{HAS_LEFT}: {error}");
-                return Ok(());
+    loop {
+        let progress = StartProgress::default();
+        let mut start = Box::pin(daemon::start(
+            &config,
+            publish_ports.clone(),
+            &settings.gossip,
+            settings.relay.unwrap_or_default(),
+            secret.as_ref(),
+            may_found,
+            is_requested,
+            progress.clone(),
+        ));
+        let mut early_signal = None;
+        let (mut daemon, is_new) = tokio::select! {
+            started = &mut start => match started {
+                // The operator has ended the membership, so the service has not failed.
+                Err(error) if progress.has_left() && notify.ready(HAS_LEFT) => {
+                    tracing::warn!("{HAS_LEFT}: {error}");
+                    return Ok(());
+                }
+                started => started?,
+            },
+            never = notify.follow_start(&progress) => match never {},
+            why = &mut stopped => {
+                let limit = if leaves && why == "SIGTERM" { FINISH_START_WITHIN } else { Duration::ZERO };
+                let Ok(started) = timeout(limit, &mut start).await else {
+                    tracing::info!(signal = why, "stopped before the node was up");
+                    return Ok(());
+                };
+                early_signal = Some(why);
+                started?
             }
-            started => started?,
-        },
-        never = notify.follow_start(&progress) => match never {},
-        why = &mut stopped => {
-            let limit = if leaves && why == "SIGTERM" { FINISH_START_WITHIN } else { Duration::ZERO };
-            let Ok(started) = timeout(limit, &mut start).await else {
-                tracing::info!(signal = why, "stopped before the node was up");
-                return Ok(());
-            };
-            early_signal = Some(why);
-            started?
+        };
+        drop(start);
+        let stopped = async {
+            match early_signal {
+                Some(why) => why,
+                None => (&mut stopped).await,
+            }
+        };
+        print_up(output, &daemon.up());
+        notify.ready("this node is up");
+        watchdog.check(daemon.up().socket);
+        if is_new {
+            let client = Client::new(config.socket.clone());
+            tasks.spawn(first_start::describe(client, output, may_found));
         }
-    };
-    drop(start);
-    let stopped = async {
-        match early_signal {
-            Some(why) => why,
-            None => stopped.await,
+        if let Some(path) = written_token {
+            daemon.offer_token(path);
         }
-    };
-    print_up(output, &daemon.up());
-    notify.ready("this node is up");
-    watchdog.check(daemon.up().socket);
-    if is_new {
-        let client = Client::new(config.socket.clone());
-        tasks.spawn(first_start::describe(client, output, may_found));
-    }
-    if let Some(path) = written_token {
-        daemon.offer_token(path);
-    }
 
-    let ended = tokio::select! {
-        ended = daemon.until_ended() => ended,
-        why = stopped => {
-            tracing::info!(signal = why, "stopping");
-            match leaves && why == "SIGTERM" {
-                true => leave::leave(&mut daemon, &Client::new(config.socket.clone())).await,
-                false => Ok(ExitReason::Signal),
+        let ended = tokio::select! {
+                ended = daemon.until_ended(), if early_signal.is_none() => ended,
+                why = stopped => {
+                    tracing::info!(signal = why, "stopping");
+                    match leaves && why == "SIGTERM" && !is_ephemeral {
+                    true => leave::leave(&mut daemon, &Client::new(config.socket.clone())).await,
+                    false => Ok(ExitReason::Signal),
+                }
             }
+        };
+        if let Ok(ended @ (ExitReason::Moved(_) | ExitReason::RolledBack(_))) = ended {
+            notify.status("restarting; the log has the reason");
+            daemon.stop(ended).await?;
+            if is_ephemeral {
+                // Another process would not have its entries.
+                continue;
+            }
+            drop(log);
+            return Err(anyhow::anyhow!("cannot restart the daemon: {}", reexec::reexec()).into());
         }
-    };
-    if let Ok(ended @ (ExitReason::Moved(_) | ExitReason::RolledBack(_))) = ended {
-        notify.status("restarting; the log has the reason");
-        daemon.stop(ended).await?;
-        drop(log);
-        return Err(anyhow::anyhow!("cannot restart the daemon: {}", reexec::reexec()).into());
+        notify.stopping();
+        return Ok(daemon.stop(ended?).await?);
     }
-    notify.stopping();
-    daemon.stop(ended?).await?;
-    Ok(())
 }
 
 /// Prints the addresses of the node.

@@ -42,7 +42,7 @@ impl Watchdog {
     }
 
     /// From now on, feeds only while the daemon answers on this socket.
-    pub(super) fn check(self, socket: PathBuf) {
+    pub(super) fn check(&self, socket: PathBuf) {
         self.socket.get_or_init(|| socket);
     }
 }

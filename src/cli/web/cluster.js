@@ -39,6 +39,7 @@ export class Cluster {
         this.token = token;
         this.changed = changed;
         this.name = "";
+        this.hasAllocator = true;
         this.error = "";
         /** @type {Map<string, string>} The error of the last request for each subject that has failed. */
         this.failures = new Map();
@@ -144,6 +145,7 @@ export class Cluster {
     async load() {
         const [status, endpoints] = await Promise.all([this.get("status"), this.get("endpoints"), this.loadMembers(), this.loadNetworks()]);
         [this.name, this.endpoints, this.error, this.isLoaded] = [status.name, index(endpoints, "id"), "", true];
+        this.hasAllocator = status.counters.has_allocator !== 0;
         this.check();
     }
 

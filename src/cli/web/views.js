@@ -28,7 +28,7 @@ export function problems(cluster) {
     const leader = members.find((it) => it.leader);
     const tiles = [
         [`${members.filter((it) => it.state === "alive").length} of ${members.length}`, "nodes alive"],
-        [leader ? leader.name : "none", "leader"],
+        cluster.hasAllocator ? [leader ? leader.name : "none", "leader"] : [link("_cluster", "tables", "_cluster"), "tables; no allocator"],
         counted(cluster.networks.size, "network"),
         counted(cluster.services.length, "service"),
         counted(cluster.endpoints.size, "endpoint"),

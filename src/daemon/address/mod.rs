@@ -238,7 +238,15 @@ impl RouteTargets<'_> {
     /// Returns the address from which the host reaches a seed, most members, or its last address.
     fn route(&self, is_wanted: impl Fn(&IpAddr) -> bool) -> Option<(IpAddr, &'static str)> {
         let source = |to: &SocketAddr| self.source(to.ip()).filter(&is_wanted);
-        if let Some(ip) = self.seeds.iter().find_map(source) {
+        // If all hosts have one list of seeds, `/etc/hosts` may give a loopback address for this one.
+        let is_this_node =
+            |seed: &&SocketAddr| seed.ip().is_loopback() && seed.port() == self.listening.port();
+        if let Some(ip) = self
+            .seeds
+            .iter()
+            .filter(|seed| !is_this_node(seed))
+            .find_map(source)
+        {
             return Some((ip, "it has the route to a member in --join"));
         }
         if let Some(ip) = most_frequent(self.members.iter().take(MEMBERS_MAX).filter_map(source)) {

@@ -44,7 +44,7 @@ impl Layer {
         Ok(settings.with_file(named, host)?.layer)
     }
 
-    /// Replaces `~` at the beginning of paths, as a shell does. Earlier releases have not, so a path that exists is kept.
+    /// Calls [`expand_home`] for each path.
     pub(super) fn with_home(mut self, home: Option<PathBuf>) -> Self {
         let paths = [
             &mut self.data_dir,
@@ -57,12 +57,19 @@ impl Layer {
             &mut self.docker_engine,
             &mut self.plugin_dir,
         ];
-        for path in paths.into_iter().flatten().filter(|path| !path.exists()) {
-            if let (Some(home), Ok(rest)) = (&home, path.strip_prefix("~")) {
-                *path = home.join(rest);
-            }
+        for path in paths.into_iter().flatten() {
+            expand_home(path, home.as_deref());
         }
         self
+    }
+}
+
+/// Replaces `~` at the beginning of a path, as a shell does. Earlier releases have not, so a path that exists is kept.
+pub(super) fn expand_home(path: &mut PathBuf, home: Option<&Path>) {
+    if let (Some(home), Ok(rest)) = (home, path.strip_prefix("~"))
+        && !path.exists()
+    {
+        *path = home.join(rest);
     }
 }
 

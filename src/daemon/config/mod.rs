@@ -8,6 +8,7 @@ mod dns;
 mod docker;
 mod files;
 mod membership;
+mod secret;
 mod setting;
 mod settings;
 mod text;
@@ -31,6 +32,8 @@ pub use docker::{docker_settings, is_docker_expected};
 #[doc(hidden)]
 pub use files::SYSTEM_FILE;
 pub use membership::MembershipOverrides;
+#[doc(hidden)]
+pub use secret::SecretLayer;
 pub use setting::{
     Advertise, AdvertiseSetting, AdvertisedName, CertificateLife, DataplaneMode, DnsListen, DnsTtl,
     HttpListen, KeepStaleFor, KeyRotation, Listen, LogFormat, Profile, Resolver, SecretSetting,

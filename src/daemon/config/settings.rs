@@ -11,14 +11,28 @@ use serde::{
 };
 use toml::de::{DeTable, Deserializer};
 use weft_core::{
+    model::Name,
     netdb::{GossipSetting, GossipSettings},
     services::ports::PortRanges,
 };
 
-use super::{ConfigError, Layer, RelayMode, read_text, setting::RawSetting};
+use super::{
+    ConfigError, Layer, RelayMode, SecretLayer, SecretSetting,
+    files::expand_home,
+    read_text,
+    setting::{self, RawSetting},
+};
 
 /// The keys of [`NewerSettings`] in a file.
-const NEWER_KEYS: [&str; 3] = ["publish-ports", "gossip", "relay"];
+const NEWER_KEYS: [&str; 7] = [
+    "publish-ports",
+    "gossip",
+    "relay",
+    "secret",
+    "secret-file",
+    "cluster",
+    "ephemeral",
+];
 
 /// Settings from one source. `None` leaves a setting to the next source.
 #[derive(Debug, Default)]
@@ -31,6 +45,7 @@ pub struct Settings {
     pub gossip: GossipSettings,
     /// Whether the node relays.
     pub relay: Option<RelayMode>,
+    pub secret: SecretLayer,
 }
 
 /// The part of a file that is not in a [`Layer`].
@@ -43,6 +58,12 @@ struct NewerSettings {
     gossip: GossipSettings,
     #[serde(default, deserialize_with = "relay_mode")]
     relay: Option<RelayMode>,
+    #[serde(default, deserialize_with = "secrets")]
+    secret: Option<SecretSetting>,
+    secret_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "setting::one")]
+    cluster: Option<Name>,
+    ephemeral: Option<bool>,
 }
 
 impl Settings {
@@ -57,6 +78,9 @@ impl Settings {
         })?;
         let mut settings = Self::from_toml(path, &text)?;
         let home = std::env::var_os("HOME").map(PathBuf::from);
+        if let Some(path) = &mut settings.secret.secret_file {
+            expand_home(path, home.as_deref());
+        }
         settings.layer = settings.layer.with_home(home);
         Ok(settings)
     }
@@ -74,6 +98,12 @@ impl Settings {
                 publish_ports: newer.publish_ports,
                 gossip: newer.gossip,
                 relay: newer.relay,
+                secret: SecretLayer {
+                    secret: newer.secret,
+                    secret_file: newer.secret_file,
+                    cluster: newer.cluster,
+                    ephemeral: newer.ephemeral,
+                },
             })
         };
         read().map_err(|error| malformed(path, text, &error))
@@ -86,6 +116,7 @@ impl Settings {
             publish_ports: self.publish_ports.or(lower.publish_ports),
             gossip: self.gossip.over(lower.gossip),
             relay: self.relay.or(lower.relay),
+            secret: self.secret.over(lower.secret),
         }
     }
 }
@@ -93,6 +124,25 @@ impl Settings {
 fn relay_mode<'de, D: de::Deserializer<'de>>(value: D) -> Result<Option<RelayMode>, D::Error> {
     let text = String::deserialize(value)?;
     text.trim().parse().map(Some).map_err(de::Error::custom)
+}
+
+/// Reads a text or a list of texts. The error does not quote the value.
+fn secrets<'de, D: de::Deserializer<'de>>(value: D) -> Result<Option<SecretSetting>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(
+        untagged,
+        expecting = "expected a secret in quotation marks, or a list of two"
+    )]
+    enum ListedSecrets {
+        One(String),
+        Items(Vec<String>),
+    }
+    Ok(Some(SecretSetting(
+        match ListedSecrets::deserialize(value)? {
+            ListedSecrets::One(text) => text,
+            ListedSecrets::Items(items) => items.join(","),
+        },
+    )))
 }
 
 /// Reads ports as on the command line, or a list of texts and numbers.
@@ -153,6 +203,10 @@ fn quoted(line: &str) -> Option<String> {
     let is_text = !plain.is_empty() && !plain.contains(['"', '\'', '[', ']', '{', '}']);
     let fixed = format!("\"{plain}\"");
     let key = key.trim();
-    let shown = if key == "token" { "\"…\"" } else { &fixed };
+    let shown = if key == "token" || key.to_lowercase().contains("secret") {
+        "\"…\""
+    } else {
+        &fixed
+    };
     (is_text && !is_valid(value) && is_valid(&fixed)).then(|| format!("{key} = {shown}"))
 }

@@ -15,7 +15,7 @@ use super::{DEADLINE, joining, local, next, worker::Worker};
 use crate::{WEFT, tables::succeed};
 
 #[tokio::test]
-async fn readme_example_in_three_processes_outlives_its_founder() -> anyhow::Result<()> {
+async fn three_processes_with_tokens_outlive_their_founder() -> anyhow::Result<()> {
     let mut first = Worker::start(&[]).await?;
     let (mut second, mut third) = tokio::try_join!(
         Worker::start(&first.invitation),

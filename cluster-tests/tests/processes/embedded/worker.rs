@@ -1,4 +1,4 @@
-//! The README's example as a process of an ordinary user.
+//! The README's example, or its counterpart with tokens, as a process of an ordinary user.
 
 use std::{collections::BTreeSet, env, path::PathBuf, process::Stdio};
 
@@ -21,22 +21,37 @@ pub(super) struct Worker {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
     entries: BTreeSet<String>,
-    /// Its address and the token.
+    /// Its address, and the token if it has one.
     pub(super) invitation: Vec<String>,
 }
 
 impl Worker {
-    /// `WEFT_WORKERS` can name another build of the example.
     pub(super) async fn start(invitation: &[String]) -> anyhow::Result<Self> {
+        Self::spawn(env!("CARGO_BIN_EXE_token_worker").into(), invitation, "").await
+    }
+
+    /// `WEFT_WORKERS` can name another build of the example.
+    pub(super) async fn of_readme(secret: &str, seeds: &[String]) -> anyhow::Result<Self> {
         let program = env::var_os("WEFT_WORKERS").map_or(
             env!("CARGO_BIN_EXE_workers-under-test").into(),
             PathBuf::from,
         );
+        Self::spawn(program, seeds, secret).await
+    }
+
+    /// Sends SIGTERM, and returns whether the process ends with success.
+    pub(super) async fn terminate(mut self) -> anyhow::Result<bool> {
+        self.signal(Signal::SIGTERM)?;
+        Ok(timeout(DEADLINE, self.process.wait()).await??.success())
+    }
+
+    async fn spawn(program: PathBuf, arguments: &[String], secret: &str) -> anyhow::Result<Self> {
         // The user may have no access to the directory of the program.
         let mut command = Command::new("/proc/self/fd/0");
         command
             .stdin(std::fs::File::open(program)?)
-            .args(invitation)
+            .args(arguments)
+            .env("WEFT_SECRET", secret)
             .stdout(Stdio::piped())
             .kill_on_drop(true);
         if geteuid().is_root() {

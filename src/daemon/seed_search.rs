@@ -1,0 +1,466 @@
+//! The search for members in a cluster with a shared secret. It is the only way in which two nodes, or two groups, meet.
+//!
+//! It asks only addresses that belong to no live member. The first round asks all of them, and reads wait for it: so a table is not
+//! empty while a synced member is about to answer. Later, it asks a few addresses at a time, for as long as the node runs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    sync::PoisonError,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::try_join_all, stream};
+use rand::seq::SliceRandom;
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{Instant, sleep, sleep_until, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_controller::Faults;
+use weft_core::{
+    diagnosis::list,
+    membership::{MemberStatus, MemberUpdate},
+    model::NetworkId,
+    node::decode_member_list,
+};
+use weft_store::Store;
+use weft_transport::{Stopped, clock, streams::StreamError};
+
+use crate::{
+    config::Seed,
+    known_members::{self, ANSWER_WITHIN, CONCURRENT_REQUESTS_MAX, MemberSearch},
+    lookup_seed,
+};
+
+/// For how long a round repeats failed requests. `docs/reference/tables.md` promises that time.
+const RETRIED_FOR: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Time limit of a round. A read fails after 8 s.
+const ROUND_MAX: Duration = Duration::from_millis(6_500);
+/// Number of addresses that are asked at once. A round doubles it at an interval, because most addresses may be stale.
+const ASKED_AT_ONCE: usize = 3;
+const DOUBLE_EVERY: Duration = Duration::from_millis(100);
+/// Limit of the concurrent requests to the addresses of one name. Further ones wait.
+const CONCURRENT_MAX: usize = 256;
+/// Interval of the later requests, and the same while no other member is alive.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+const ASK_ALONE_EVERY: Duration = Duration::from_secs(2);
+
+/// What a request has found at an address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SeedAnswer {
+    /// A member, or this node.
+    Member,
+    /// No node listens there.
+    Refused,
+    /// A node with another secret or cluster name.
+    Stranger,
+
+    Silent,
+}
+
+/// Finds the members at the addresses of the seeds.
+pub struct SeedSearch {
+    search: MemberSearch,
+    store: Store,
+    /// The last answer of each address, and its time.
+    answers: Mutex<BTreeMap<SocketAddr, (SeedAnswer, Instant)>>,
+    /// The address of a node that has started later with the id of this one.
+    duplicate: watch::Sender<Option<SocketAddr>>,
+    /// Keeps new seeds from arriving between the last check of a round and its end.
+    ending: tokio::sync::Mutex<()>,
+    /// Cancelled when this node has met a member, or the first round has ended.
+    contacted: CancellationToken,
+    /// Restarts the daemon.
+    restart: CancellationToken,
+}
+
+impl SeedSearch {
+    pub(super) fn new(search: MemberSearch, store: Store, restart: CancellationToken) -> Self {
+        Self {
+            search,
+            store,
+            answers: Mutex::default(),
+            duplicate: watch::Sender::default(),
+            ending: tokio::sync::Mutex::default(),
+            contacted: CancellationToken::new(),
+            restart,
+        }
+    }
+
+    pub(super) async fn until_contacted(&self) {
+        self.contacted.cancelled().await;
+    }
+
+    /// Replaces the seeds. If the node had none, and has met no member, its reads wait for a round again.
+    pub async fn set_seeds(&self, seeds: Vec<Seed>) -> Result<(), Stopped> {
+        let _ending = self.ending.lock().await;
+        let is_first = self.search.seeds.borrow().is_empty() && !seeds.is_empty();
+        if is_first {
+            self.search.handle.begin_search().await?;
+        }
+        self.search
+            .seeds
+            .send_if_modified(|known| std::mem::replace(known, seeds) != *known);
+        Ok(())
+    }
+
+    /// Asks each seed that is no member, and returns those that have not answered.
+    pub async fn silent_seeds(&self) -> Result<Vec<String>, Stopped> {
+        let seeds = self.search.seeds.borrow().clone();
+        let silent = self.round(&seeds, RoundGoal::Answers).await?;
+        self.report().await?;
+        Ok(silent)
+    }
+
+    /// Runs until the node stops.
+    pub(super) async fn run(&self) -> Result<(), Stopped> {
+        let mut seeds = self.search.seeds.subscribe();
+        let mut remembered = self.remembered().await;
+        loop {
+            let mut asked = seeds.borrow_and_update().clone();
+            let had_seeds = !asked.is_empty();
+            asked.extend(remembered.drain(..).map(|address| Seed {
+                host: address.ip().to_string(),
+                port: address.port(),
+            }));
+            self.round(&asked, RoundGoal::Entries).await?;
+            let ending = self.ending.lock().await;
+            if had_seeds || seeds.borrow().is_empty() {
+                self.search.handle.end_search().await?;
+            }
+            drop(ending);
+            self.report().await?;
+            self.contacted.cancel();
+            self.ask_until_changed(&mut seeds).await?;
+        }
+    }
+
+    /// Asks all addresses of some seeds. Returns the silent ones, and the names without an answer of the name server.
+    async fn round(&self, seeds: &[Seed], goal: RoundGoal) -> Result<Vec<String>, Stopped> {
+        let round = SearchRound {
+            begun: Instant::now(),
+            goal,
+            addresses: Mutex::default(),
+        };
+        let mut seeds = Vec::from_iter(seeds);
+        seeds.shuffle(&mut clock::entropy());
+        let silent = try_join_all(Vec::from_iter(
+            seeds.into_iter().map(|seed| self.ask_seed(&round, seed)),
+        ))
+        .await?;
+        Ok(silent.into_iter().flatten().collect())
+    }
+
+    async fn ask_seed(&self, round: &SearchRound, seed: &Seed) -> Result<Vec<String>, Stopped> {
+        let mut addresses = loop {
+            let found = timeout_at(round.deadline(), lookup_seed(seed)).await;
+            let error = match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(addresses) => break addresses,
+                Err(error) => error,
+            };
+            let answer = if error.kind() == io::ErrorKind::NotFound {
+                SeedAnswer::Refused
+            } else {
+                SeedAnswer::Silent
+            };
+            if !self.is_retried(round, answer).await? {
+                return Ok(Vec::from_iter(
+                    (answer == SeedAnswer::Silent).then(|| format!("{seed} ({error})")),
+                ));
+            }
+            sleep(RETRY_AFTER).await;
+        };
+        addresses.retain(|address| !self.search.advertised.reaches_this_daemon(*address));
+        addresses.shuffle(&mut clock::entropy());
+        let turns = addresses
+            .into_iter()
+            .filter_map(|address| Some((address, round.turn_of(address)?)));
+        let requests =
+            Vec::from_iter(turns.map(|(address, turn)| self.ask_in_round(round, address, turn)));
+        let mut answers = stream::iter(requests).buffer_unordered(CONCURRENT_MAX);
+        let mut silent = Vec::new();
+        while let Some(answer) = answers.next().await {
+            silent.extend(answer?.map(|address| address.to_string()));
+        }
+        Ok(silent)
+    }
+
+    /// Returns the address if it stays silent.
+    async fn ask_in_round(
+        &self,
+        round: &SearchRound,
+        address: SocketAddr,
+        turn: Instant,
+    ) -> Result<Option<SocketAddr>, Stopped> {
+        sleep_until(turn).await;
+        // A lost SYN is repeated sooner on a new connection. A slow member then has the rest of the round.
+        let mut limit = ANSWER_WITHIN;
+        while !self.search.handle.has_live_member_at(address).await? {
+            let asked = timeout_at(round.deadline(), self.ask(address, limit)).await;
+            let answer = asked.unwrap_or(Ok(SeedAnswer::Silent))?;
+            if !self.is_retried(round, answer).await? {
+                return Ok((answer == SeedAnswer::Silent).then_some(address));
+            }
+            limit = ROUND_MAX;
+            sleep(RETRY_AFTER).await;
+        }
+        Ok(None)
+    }
+
+    async fn is_retried(&self, round: &SearchRound, answer: SeedAnswer) -> Result<bool, Stopped> {
+        if round.begun.elapsed() > RETRIED_FOR {
+            return Ok(false);
+        }
+        match (round.goal, answer) {
+            (RoundGoal::Answers, SeedAnswer::Silent) => Ok(true),
+            (RoundGoal::Entries, SeedAnswer::Silent | SeedAnswer::Refused) => {
+                Ok(!self.search.handle.is_complete(NetworkId::BUILT_IN).await?)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Asks the addresses that have waited longest, at an interval.
+    async fn ask_until_changed(
+        &self,
+        seeds: &mut watch::Receiver<Vec<Seed>>,
+    ) -> Result<(), Stopped> {
+        let mut members = self.search.handle.members_changed();
+        let mut last = Instant::now();
+        let mut received = self.search.handle.datagrams_received();
+        loop {
+            let is_alone = self.is_alone().await?;
+            tokio::select! {
+                _changed = seeds.changed() => return Ok(()),
+                () = sleep_until(last + if is_alone { ASK_ALONE_EVERY } else { ASK_EVERY }) => {
+                    last = Instant::now();
+                    self.ask_next(is_alone).await?;
+                    let before = std::mem::replace(&mut received, self.search.handle.datagrams_received());
+                    if before == received {
+                        self.check_own_id().await?;
+                    }
+                }
+                Ok(()) = members.changed(), if is_alone => {}
+            }
+            self.report().await?;
+        }
+    }
+
+    async fn ask_next(&self, is_alone: bool) -> Result<(), Stopped> {
+        let seeds = self.search.seeds.borrow().clone();
+        let found = futures_util::future::join_all(seeds.iter().map(lookup_seed)).await;
+        let mut addresses: BTreeSet<SocketAddr> = found.into_iter().flatten().flatten().collect();
+        if is_alone {
+            addresses.extend(self.remembered().await);
+        }
+        if !addresses.is_empty() {
+            for (_, address) in self.search.handle.live_members().await? {
+                addresses.remove(&address);
+            }
+        }
+        addresses.retain(|address| !self.search.advertised.reaches_this_daemon(*address));
+        self.answers()
+            .retain(|address, _| addresses.contains(address));
+        let mut addresses = Vec::from_iter(addresses);
+        addresses.shuffle(&mut clock::entropy());
+        addresses.sort_by_cached_key(|address| self.answers().get(address).map(|(_, at)| *at));
+        // A node that is alone shows no entry of the others, so it does not spare its requests.
+        addresses.truncate(if is_alone {
+            CONCURRENT_REQUESTS_MAX
+        } else {
+            ASKED_AT_ONCE
+        });
+        let requests = addresses
+            .into_iter()
+            .map(|address| self.ask(address, ANSWER_WITHIN));
+        try_join_all(Vec::from_iter(requests)).await.map(drop)
+    }
+
+    async fn ask(&self, address: SocketAddr, limit: Duration) -> Result<SeedAnswer, Stopped> {
+        self.answers()
+            .entry(address)
+            .or_insert((SeedAnswer::Silent, Instant::now()));
+        let answer = match self.search.node_within(address, limit).await {
+            Ok(there)
+                if there == self.search.dialer.tls().node()
+                    || self.search.handle.is_alive(there).await? =>
+            {
+                SeedAnswer::Member
+            }
+            Ok(there) => match self.search.members_of(there, address, limit).await {
+                Ok(members) => {
+                    tracing::debug!(%address, "found a member, received its member list");
+                    self.check_id_in(&members).await?;
+                    self.search.handle.meet(there, members).await?;
+                    self.contacted.cancel();
+                    SeedAnswer::Member
+                }
+                Err(error) => SeedAnswer::of(&error),
+            },
+            Err(error) => SeedAnswer::of(&error),
+        };
+        self.answers().insert(address, (answer, Instant::now()));
+        Ok(answer)
+    }
+
+    /// Asks a member why this node receives no datagrams. It may still answer on streams, so this node is not alone.
+    async fn check_own_id(&self) -> Result<(), Stopped> {
+        if let Some((member, address)) = self.search.handle.live_member(0).await?
+            && let Ok(reply) = known_members::ask(&self.search.dialer, member, address).await
+            && let Ok(members) = decode_member_list(&reply)
+        {
+            self.check_id_in(&members).await?;
+        }
+        Ok(())
+    }
+
+    /// Records whether another node has started later with the id of this one.
+    async fn check_id_in(&self, members: &[MemberUpdate]) -> Result<(), Stopped> {
+        let own = self.search.handle.own_state().await?.identity;
+        let mut identities = members.iter().map(|member| member.identity);
+        let later = identities.find(|other| {
+            other.node == own.node && other.boot > own.boot && other.addr != own.addr
+        });
+        if later.is_some() && own.node.is_ephemeral() {
+            tracing::warn!("another node has the id of this one, restarting with a new id");
+            match self.store.clear_membership() {
+                Ok(()) => self.restart.cancel(),
+                Err(error) => tracing::warn!(%error, "cannot replace the id of this node"),
+            }
+        }
+        self.duplicate.send_replace(later.map(|other| other.addr));
+        Ok(())
+    }
+
+    /// Returns some addresses at which this node has last seen members.
+    async fn remembered(&self) -> Vec<SocketAddr> {
+        let store = self.store.clone();
+        // The start has failed if the list cannot be read, and the seeds are asked in any case.
+        let members = spawn_blocking(move || known_members::remembered(&store)).await;
+        let mut members = members.ok().and_then(Result::ok).unwrap_or_default();
+        let own = self.search.dialer.tls().node();
+        members.retain(|member| member.identity.node != own && member.state != MemberStatus::Left);
+        members.shuffle(&mut clock::entropy());
+        members.sort_by_key(|member| !member.state.is_alive());
+        members
+            .iter()
+            .take(CONCURRENT_REQUESTS_MAX)
+            .map(|member| member.identity.addr)
+            .collect()
+    }
+
+    async fn is_alone(&self) -> Result<bool, Stopped> {
+        Ok(self.search.handle.live_member(0).await?.is_none())
+    }
+
+    async fn report(&self) -> Result<(), Stopped> {
+        let is_alone = self.is_alone().await?;
+        let answers = self
+            .answers()
+            .iter()
+            .map(|(address, (answer, _))| (*address, *answer))
+            .collect();
+        let faults = faults(&answers, is_alone, *self.duplicate.borrow());
+        self.search
+            .controller
+            .reachability
+            .report_faults("seeds", faults);
+        Ok(())
+    }
+
+    fn answers(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, (SeedAnswer, Instant)>> {
+        // Each change is a single insert or removal.
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What a round waits for.
+#[derive(Clone, Copy)]
+enum RoundGoal {
+    /// The entries of a synced member. A seed that refuses the connection may be about to start.
+    Entries,
+    /// Any answer of each address.
+    Answers,
+}
+
+/// The requests to all addresses of the seeds.
+struct SearchRound {
+    begun: Instant,
+    goal: RoundGoal,
+    addresses: Mutex<BTreeSet<SocketAddr>>,
+}
+
+impl SearchRound {
+    fn deadline(&self) -> Instant {
+        self.begun + ROUND_MAX
+    }
+
+    /// Returns when to ask an address; `None` if another name has it too.
+    fn turn_of(&self, address: SocketAddr) -> Option<Instant> {
+        let mut addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let doublings = (addresses.len() / ASKED_AT_ONCE + 1).ilog2();
+        addresses
+            .insert(address)
+            .then(|| Instant::now() + DOUBLE_EVERY * doublings)
+    }
+}
+
+impl SeedAnswer {
+    fn of(error: &StreamError) -> Self {
+        use StreamError::{CertificateRefused, ForeignCluster, NotWeft, Unreachable};
+
+        if matches!(error, ForeignCluster { .. } | CertificateRefused { .. }) {
+            Self::Stranger
+        } else if matches!(error, NotWeft { .. })
+            || matches!(error, Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            Self::Refused
+        } else {
+            Self::Silent
+        }
+    }
+}
+
+/// A stranger at a stale address is no problem of a node that has found its cluster.
+fn faults(
+    answers: &BTreeMap<SocketAddr, SeedAnswer>,
+    is_alone: bool,
+    duplicate: Option<SocketAddr>,
+) -> Faults {
+    let mut faults = Faults::default();
+    let with = |wanted| {
+        answers
+            .iter()
+            .filter(move |(_, answer)| **answer == wanted)
+            .map(|(address, _)| address)
+    };
+    if with(SeedAnswer::Stranger).next().is_some() {
+        let cause = format!(
+            "the seed at {} has another secret, another cluster name, or join tokens",
+            list(with(SeedAnswer::Stranger))
+        );
+        if is_alone {
+            faults.problems.push(format!(
+                "this node has found no member, and {cause}: give all nodes the same settings"
+            ));
+        } else {
+            faults.warnings.push(format!("{cause}, and is ignored"));
+        }
+    } else if is_alone && !answers.is_empty() && with(SeedAnswer::Member).next().is_none() {
+        faults.warnings.push(format!("no member answers at {}, so this node has only its own entries: check the seeds, and that their port is open for TCP", list(answers.keys())));
+    }
+
+    if let Some(other) = duplicate {
+        faults.warnings.clear();
+        faults.problems.push(format!("the node at {other} has started with the id of this one, which the members now ignore: stop that node and empty its data directory, then restart this one"));
+    }
+    faults
+}
