@@ -559,3 +559,57 @@ impl Terminal {
         Ok(())
     }
 }
+
+#[tokio::test]
+#[ignore = "needs root, Docker and Compose"]
+async fn chaos_test_runs_in_containers_with_a_secret() -> anyhow::Result<()> {
+    let terminal = Terminal::new("secret")?;
+
+    let tested = terminal.run("weft compose up --secret\nweft --json chaos --compose --seed 1 --rounds 1 --longest 2s").await;
+
+    terminal.run("weft compose down").await?;
+    assert!(tested?.replace(' ', "").contains("\"has_secret\":true"));
+    terminal.check_project_is_removed().await
+}
+
+#[tokio::test]
+#[ignore = "needs Docker and Compose"]
+async fn equal_replicas_are_scaled_and_killed() -> anyhow::Result<()> {
+    let terminal = Terminal::new("replicas")?;
+    let file = include_str!("../../examples/replicas/compose.yml");
+    fs::write(terminal.file("docker-compose.yml"), file)?;
+    terminal
+        .run("weft compose image && echo WEFT_SECRET=$(weft secret) > .env")
+        .await?;
+
+    let scaled = scale_replicas(&terminal).await;
+
+    let removed = terminal
+        .run("docker-compose down --timeout 1 --rmi all")
+        .await;
+    scaled.and(removed.map(drop))
+}
+
+async fn scale_replicas(terminal: &Terminal) -> anyhow::Result<()> {
+    let running =
+        "$(docker ps --quiet --filter label=com.docker.compose.project=$COMPOSE_PROJECT_NAME)";
+    let kill_one = format!("set -- {running}; docker kill $1");
+    for count in [7, 2, 0, 5] {
+        let scale = format!("docker-compose up --detach --scale app={count}");
+        terminal.run(&scale).await?;
+        if count > 0 {
+            terminal.run(&format!("{kill_one} && {scale}")).await?;
+        }
+        let script = format!(
+            "set -e; set -- {running}; [ $# = {count} ]; \
+            for id; do docker exec $id weft table put _cluster workers $id idle; done; \
+            for id; do [ $(docker exec $id weft --json table ls _cluster workers | jq length) = {count} ]; docker exec $id weft status --check; done"
+        );
+        until(&format!("{count} replicas have one table"), async || {
+            terminal.run(&script).await?;
+            Ok(Observation::Satisfied(()))
+        })
+        .await?;
+    }
+    Ok(())
+}

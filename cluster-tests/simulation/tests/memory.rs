@@ -76,3 +76,58 @@ fn taken(machines: usize) -> usize {
     drop(world);
     taken.bytes_allocated - taken.bytes_deallocated
 }
+
+#[test]
+#[ignore = "slow"]
+fn ten_thousand_replacements_leave_nothing_that_grows() {
+    const MACHINES: usize = 5;
+    let network = NetworkId::BUILT_IN;
+    let region = Region::new(ALLOCATOR);
+    let mut world = SyncedCluster::new(MACHINES, network).world_with_shared_secret(7, NoObserver);
+    let mut halves = Vec::new();
+
+    for half in 0..2 {
+        let mut longest_read = Duration::ZERO;
+        for number in 0..5_000 {
+            // The first machine sees all others come and go. A third of these leave, and the rest crash.
+            let at = 1 + number % (MACHINES - 1);
+            if number % 3 == 0 {
+                world.leave(at);
+                world.run_for(Duration::from_millis(10));
+            }
+            world.lose_disk(at);
+            world.machines[at].disk.attached.insert(network);
+            world.run_for(Duration::from_secs(1));
+            world.join(at, if number % 2 == 0 { 0 } else { at - 1 });
+            let took = world.run_until(Duration::from_millis(5), Duration::from_secs(8), |world| {
+                world.with(at, |node, now| node.is_complete(now.instant, network)) == Some(true)
+            });
+            longest_read = longest_read
+                .max(took.unwrap_or_else(|| panic!("no read after {half} × 5000 + {number}")));
+            let (address, value) = world.draw_entry(network);
+            world.put(at, address, value).unwrap();
+            world.run_for(Duration::from_secs(2));
+        }
+        let change = region.change();
+        halves.push((
+            change.bytes_allocated - change.bytes_deallocated,
+            longest_read,
+        ));
+    }
+
+    let [(before, _), (after, _)] = halves[..] else {
+        panic!()
+    };
+    assert!(after <= before + before / 20, "{halves:?}");
+    assert!(
+        halves
+            .iter()
+            .all(|(_, read)| *read < Duration::from_millis(300)),
+        "{halves:?}"
+    );
+    world.run_for(Duration::from_mins(12));
+    for node in world.machines.iter().flat_map(|machine| &machine.node) {
+        assert_eq!(node.membership().list().len(), MACHINES);
+        assert_eq!(node.netdb().list(network, None).len(), MACHINES - 1);
+    }
+}

@@ -86,6 +86,32 @@ async fn guarantees_of_tables_hold_when_former_owners_return() -> anyhow::Result
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn cluster_from_a_secret_survives_new_starts_and_a_new_secret() -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
+
+    let ran = run(chaos(
+        &place,
+        "--secret --nodes 4 --seed 1 --scenario secret",
+    ))
+    .await?;
+
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    assert_eq!(report["violations"], Value::Array(Vec::new()));
+    assert_eq!(report["rounds"], 10);
+    for cases in [
+        "reads_after_start",
+        "conflicts",
+        "resumed_watches",
+        "demands",
+        "expiring_entries",
+    ] {
+        assert!(report["judged"][cases].as_u64() > Some(0), "{cases}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 #[ignore = "needs user namespaces and the program of release 0.4.0"]
 async fn release_without_the_guarantees_of_tables_violates_their_checks() -> anyhow::Result<()> {
     let place = with_scenario(RETURNING_OWNERS)?;

@@ -73,6 +73,27 @@ async fn sweep_changes_the_settings_and_the_faults_of_real_daemons() -> anyhow::
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
+async fn cluster_from_a_secret_is_measured_with_daemons_and_in_the_simulator() -> anyhow::Result<()>
+{
+    for (workload, count, arrivals) in [("join", 1, 4), ("catch-up", 4, 8)] {
+        let place = with_file(&format!(
+            "{SMALL}type = '{workload}'\ncount = {count}\n[sweep]\nsecret = [true]"
+        ))?;
+
+        let result: Value = run(weft(&place, "--json experiment run e.toml"))
+            .await?
+            .json()?;
+
+        let cell = &result["cells"][0];
+        for sample in [&cell["repetitions"][0], &cell["simulated"][0]] {
+            assert_eq!(delays(sample).len(), arrivals, "{cell}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn each_workload_has_a_delay_for_each_node_that_it_concerns() -> anyhow::Result<()> {
     for (workload, count, arrivals) in [
         ("endpoints", 2, 6),

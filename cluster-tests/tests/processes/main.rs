@@ -43,6 +43,7 @@ mod refusals;
 mod released;
 mod restore;
 mod rollback;
+mod secret;
 mod secret_files;
 mod settings;
 mod tables;

@@ -20,6 +20,7 @@ mod nat;
 mod overload;
 #[cfg(test)]
 mod services;
+mod shared_secret;
 mod silent;
 #[cfg(test)]
 mod stale;

@@ -3,6 +3,7 @@
 mod drivers;
 mod ephemeral;
 mod process;
+mod secret;
 mod worker;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -1,0 +1,71 @@
+//! Clusters that are formed from a secret: no leader admits or removes their members.
+
+use std::time::Duration;
+
+use weft_core::model::NetworkId;
+use weft_sim::{NoObserver, Simulation, SimulationSettings, SyncedCluster};
+
+const NETWORK: NetworkId = NetworkId::BUILT_IN;
+
+#[test]
+fn two_groups_become_one_when_one_node_meets_the_other_group() {
+    for (seed, size) in [(1, 1), (2, 3), (3, 10), (4, 50)] {
+        let mut world =
+            Simulation::unstarted(seed, 2 * size, NoObserver, SimulationSettings::default());
+        world.use_shared_secret();
+        for at in 0..2 * size {
+            world.machines[at].disk.attached.insert(NETWORK);
+            let (address, value) = world.draw_entry(NETWORK);
+            world.machines[at].disk.entries.insert(address, value);
+            world.join(at, at / size * size);
+            world.run_for(Duration::from_millis(50));
+        }
+        assert!(until_all_have(&mut world, size), "{size}");
+
+        world.meet(size - 1, size);
+
+        assert!(until_all_have(&mut world, 2 * size), "{size}");
+    }
+}
+
+#[test]
+fn node_returns_with_its_entries_after_a_minute_and_after_it_was_hidden() {
+    for minutes in [1, 15] {
+        let cluster = SyncedCluster {
+            entries: 3,
+            ..SyncedCluster::new(3, NETWORK)
+        };
+        let mut world = cluster.world_with_shared_secret(minutes, NoObserver);
+        for other in [0, 1] {
+            world.links.cut(other, 2);
+            world.links.cut(2, other);
+        }
+        world.run_for(Duration::from_mins(minutes));
+        let listed = world.with(0, |node, _| node.membership().list().len());
+        assert_eq!(listed, Some(if minutes == 1 { 3 } else { 2 }));
+
+        world.links.heal();
+
+        assert!(until_all_have(&mut world, 3), "{minutes}");
+    }
+}
+
+/// Returns whether each node gets this number of live members and of entries within ten seconds.
+fn until_all_have(world: &mut Simulation, count: usize) -> bool {
+    let took = world.run_until(
+        Duration::from_millis(100),
+        Duration::from_secs(10),
+        |world| {
+            let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+            nodes.all(|node| {
+                let alive = node
+                    .membership()
+                    .list()
+                    .into_iter()
+                    .filter(|member| member.state.is_alive());
+                alive.count() == count && node.netdb().list(NETWORK, None).len() == count
+            })
+        },
+    );
+    took.is_some()
+}
