@@ -141,7 +141,11 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
     let docker = docker.map(|docker| ("docker", docker));
     let dataplane = status.dataplane.as_ref().map(show_dataplane);
     let dataplane = dataplane.map(|dataplane| ("dataplane", dataplane));
-    let encryption = status.encryption.as_ref().map(show_encryption);
+    let encryption = status
+        .encryption
+        .as_ref()
+        .filter(|_| status.has_allocator())
+        .map(show_encryption);
     let full = status.disk.full.then(|| {
         let file = status.disk.file.display();
         let text = format!("no space left for {file}: free some space");

@@ -11,10 +11,14 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::try_join_all, stream};
+use futures_util::{
+    StreamExt,
+    future::{join_all, try_join_all},
+    stream::FuturesUnordered,
+};
 use rand::seq::SliceRandom;
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     task::spawn_blocking,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
@@ -39,12 +43,14 @@ use crate::{
 /// For how long a round repeats failed requests. `docs/reference/tables.md` promises that time.
 const RETRIED_FOR: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Interval at which a round resolves a name again.
+const RESOLVE_EVERY: Duration = Duration::from_secs(1);
 /// Time limit of a round. A read fails after 8 s.
 const ROUND_MAX: Duration = Duration::from_millis(6_500);
 /// Number of addresses that are asked at once. A round doubles it at an interval, because most addresses may be stale.
 const ASKED_AT_ONCE: usize = 3;
 const DOUBLE_EVERY: Duration = Duration::from_millis(100);
-/// Limit of the concurrent requests to the addresses of one name. Further ones wait.
+/// Limit of the concurrent requests of a round. Further ones wait.
 const CONCURRENT_MAX: usize = 256;
 /// Interval of the later requests, and the same while no other member is alive.
 const ASK_EVERY: Duration = Duration::from_secs(5);
@@ -146,6 +152,7 @@ impl SeedSearch {
             begun: Instant::now(),
             goal,
             addresses: Mutex::default(),
+            permits: Semaphore::new(CONCURRENT_MAX),
         };
         let mut seeds = Vec::from_iter(seeds);
         seeds.shuffle(&mut clock::entropy());
@@ -156,6 +163,7 @@ impl SeedSearch {
         Ok(silent.into_iter().flatten().collect())
     }
 
+    /// Asks the addresses of a seed. While some are pending, it resolves the name again, because its first answer may be stale.
     async fn ask_seed(&self, round: &SearchRound, seed: &Seed) -> Result<Vec<String>, Stopped> {
         let mut addresses = loop {
             let found = timeout_at(round.deadline(), lookup_seed(seed)).await;
@@ -175,19 +183,39 @@ impl SeedSearch {
             }
             sleep(RETRY_AFTER).await;
         };
-        addresses.retain(|address| !self.search.advertised.reaches_this_daemon(*address));
-        addresses.shuffle(&mut clock::entropy());
-        let turns = addresses
-            .into_iter()
-            .filter_map(|address| Some((address, round.turn_of(address)?)));
-        let requests =
-            Vec::from_iter(turns.map(|(address, turn)| self.ask_in_round(round, address, turn)));
-        let mut answers = stream::iter(requests).buffer_unordered(CONCURRENT_MAX);
+        let resolve_again = || {
+            Box::pin(async {
+                sleep(RESOLVE_EVERY).await;
+                if !self.is_retried(round, SeedAnswer::Refused).await? {
+                    return std::future::pending().await;
+                }
+                Ok(lookup_seed(seed).await.unwrap_or_default())
+            })
+        };
+        let mut resolved = resolve_again();
+        let mut requests = FuturesUnordered::new();
         let mut silent = Vec::new();
-        while let Some(answer) = answers.next().await {
-            silent.extend(answer?.map(|address| address.to_string()));
+        loop {
+            addresses.retain(|address| !self.search.advertised.reaches_this_daemon(*address));
+            addresses.shuffle(&mut clock::entropy());
+            for address in std::mem::take(&mut addresses) {
+                requests.extend(
+                    round
+                        .turn_of(address)
+                        .map(|turn| self.ask_in_round(round, address, turn)),
+                );
+            }
+            tokio::select! {
+                answer = requests.next() => match answer {
+                    Some(answer) => silent.extend(answer?.map(|address| address.to_string())),
+                    None => return Ok(silent),
+                },
+                found = &mut resolved => {
+                    addresses = found?;
+                    resolved = resolve_again();
+                }
+            }
         }
-        Ok(silent)
     }
 
     /// Returns the address if it stays silent.
@@ -201,7 +229,11 @@ impl SeedSearch {
         // A lost SYN is repeated sooner on a new connection. A slow member then has the rest of the round.
         let mut limit = ANSWER_WITHIN;
         while !self.search.handle.has_live_member_at(address).await? {
-            let asked = timeout_at(round.deadline(), self.ask(address, limit)).await;
+            let request = async {
+                let _permit = round.permits.acquire().await;
+                self.ask(address, limit).await
+            };
+            let asked = timeout_at(round.deadline(), request).await;
             let answer = asked.unwrap_or(Ok(SeedAnswer::Silent))?;
             if !self.is_retried(round, answer).await? {
                 return Ok((answer == SeedAnswer::Silent).then_some(address));
@@ -253,7 +285,7 @@ impl SeedSearch {
 
     async fn ask_next(&self, is_alone: bool) -> Result<(), Stopped> {
         let seeds = self.search.seeds.borrow().clone();
-        let found = futures_util::future::join_all(seeds.iter().map(lookup_seed)).await;
+        let found = join_all(seeds.iter().map(lookup_seed)).await;
         let mut addresses: BTreeSet<SocketAddr> = found.into_iter().flatten().flatten().collect();
         if is_alone {
             addresses.extend(self.remembered().await);
@@ -393,6 +425,7 @@ struct SearchRound {
     begun: Instant,
     goal: RoundGoal,
     addresses: Mutex<BTreeSet<SocketAddr>>,
+    permits: Semaphore,
 }
 
 impl SearchRound {

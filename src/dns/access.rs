@@ -177,8 +177,17 @@ impl Access {
         // Also reports a member that is no longer listed.
         let mut changed = handle.transitions_changed();
         loop {
-            let members = handle.member_states().await?.into_iter();
-            let addresses = members.map(|member| member.identity.addr.ip().to_canonical());
+            let mut unlisted = BTreeSet::from_iter(self.hosts.borrow().by_node.keys().copied());
+            let members = handle.member_states().await?;
+            for member in &members {
+                unlisted.remove(&member.identity.node);
+            }
+            for node in unlisted {
+                self.hosts.send_modify(|hosts| hosts.set(node, Vec::new()));
+            }
+            let addresses = members
+                .iter()
+                .map(|member| member.identity.addr.ip().to_canonical());
             self.members.send_replace(addresses.collect());
             sleep(MEMBERS_INTERVAL).await;
             changed.changed().await.or(Err(Stopped))?;

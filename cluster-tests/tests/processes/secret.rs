@@ -1,9 +1,11 @@
 //! Daemons that form their cluster from a secret.
 
-use std::{fs, net::SocketAddr, process::Command};
+use std::{fs, net::SocketAddr, process::Command, time::SystemTime};
 
+use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, run, until};
 use nix::sys::signal::Signal;
+use weft::store::{NodeIdentity, Store};
 
 use crate::{WEFT, tables::succeed};
 
@@ -228,6 +230,38 @@ async fn node_reports_a_later_start_of_its_id() -> anyhow::Result<()> {
     cluster[1].signal(Signal::SIGCONT)?;
 
     until_fault(&cluster[1], "has started with the id of this one").await?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test]
+async fn node_without_a_disk_gets_a_new_id_if_another_one_has_its_id() -> anyhow::Result<()> {
+    let mut cluster = replicas(3)?;
+    cluster[1].set("WEFT_EPHEMERAL", "true");
+    for at in 0..3 {
+        cluster[at].start()?;
+    }
+    until_entries(&cluster, 0).await?;
+    succeed(&cluster[1], "table put _cluster t k v").await?;
+    let id = cluster[1].id().await?;
+    cluster[2].stop().await?;
+    let store = Store::open(&cluster[2].data_dir())?;
+    let identity = store.identity()?.context("no identity")?;
+    store.clear()?;
+    store.set_identity_with_secret(&NodeIdentity {
+        node: id,
+        ..identity
+    })?;
+    store.start(SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 2)?;
+    drop(store);
+
+    cluster[2].start()?;
+
+    until("the older node has a new id", async || {
+        Ok(Observation::when(cluster[1].id().await? != id, String::new))
+    })
+    .await?;
+    until_entries(&cluster, 1).await?;
     cluster.stop_quietly();
     Ok(())
 }

@@ -45,7 +45,9 @@ fn text(status: &Status, hints: Vec<(&str, String)>, is_founder: bool) -> String
     if let Some(dataplane) = &status.dataplane {
         lines.push(("dataplane", show_dataplane(dataplane)));
     }
-    if let Some(encryption) = &status.encryption {
+    if let Some(encryption) = &status.encryption
+        && status.has_allocator()
+    {
         lines.push(("wireguard", show_encryption(encryption)));
     }
     let docker = status.docker.as_ref();

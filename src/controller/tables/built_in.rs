@@ -49,7 +49,7 @@ impl NetworkTables {
                     Ok(()) => return Ok(()),
                     Err(ControllerError::Stopped) => return Err(Stopped),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot attach to the built-in network: its next use retries that")
+                        tracing::warn!(%error, "cannot attach to the built-in network: its next use retries that");
                     }
                 }
             }

@@ -126,7 +126,7 @@ pub struct LocalCluster {
     nat: NatLayout,
     watchdog: Option<Watchdog>,
     /// `None` in a cluster with tokens.
-    secrets: Option<secret::ClusterSecrets>,
+    secrets: Option<Box<secret::ClusterSecrets>>,
 }
 
 impl LocalCluster {

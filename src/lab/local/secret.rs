@@ -41,11 +41,11 @@ pub(super) struct ClusterSecrets {
 impl LocalCluster {
     /// Lets all nodes start with the same secret and seeds.
     pub(crate) fn use_secret(&mut self) -> anyhow::Result<()> {
-        self.secrets = Some(ClusterSecrets {
+        self.secrets = Some(Box::new(ClusterSecrets {
             secrets: vec![SharedSecrets::generate()?],
             steps: vec![0; self.nodes.len()],
             mounted: Vec::new(),
-        });
+        }));
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl LocalCluster {
 
     /// Gives a node the next list of secrets for its next start.
     pub(crate) fn advance_secret(&mut self, index: usize) -> anyhow::Result<()> {
-        if let Some(ClusterSecrets { secrets, steps, .. }) = &mut self.secrets {
+        if let Some(ClusterSecrets { secrets, steps, .. }) = self.secrets.as_deref_mut() {
             steps[index] += 1;
             let former = secrets.last().cloned().unwrap_or_default();
             while secrets.len() <= steps[index].div_ceil(3) {
@@ -108,7 +108,7 @@ impl LocalCluster {
             secrets,
             steps,
             mounted,
-        }) = &self.secrets
+        }) = self.secrets.as_deref()
         else {
             return;
         };
