@@ -76,8 +76,13 @@ pub(super) async fn token(client: &Client, output: Output, rotate: bool) -> Resu
 
 pub(super) async fn leave(client: &Client, output: Output, force: bool) -> Result<(), CliError> {
     let daemon = DaemonProcess::find(client).await;
+    let has_allocator = client
+        .status()
+        .await
+        .map_or(true, |status| status.has_allocator());
     let left = client.leave(force).await?;
-    output.answer(&left, show_left)?;
+    output.answer(&left, |left| if has_allocator || left.remaining > 0 { show_left(left) } else {
+format!("node {} has left cluster {}. It reached no other member: any that run list it as down for ten minutes. The daemon stops.", left.node, left.cluster) })?;
     if let Some(daemon) = daemon {
         daemon.until_ended().await?;
     }

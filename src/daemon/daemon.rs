@@ -724,6 +724,11 @@ impl Daemon {
         }
         if ended == ExitReason::Removed {
             last_error::record(self.store.directory(), &known_members::removed());
+        } else if ended == ExitReason::Left && self.tls.has_shared_secret() {
+            last_error::write(
+                self.store.directory(),
+                "this node has left its cluster: `weft up --secret-file FILE` makes it a member again; the settings of a file do so only after you delete the data directory",
+            );
         } else if ended == ExitReason::Left {
             last_error::write(
                 self.store.directory(),

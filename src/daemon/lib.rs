@@ -179,6 +179,12 @@ async fn start_parts(
         member::refuse_return(config, &store)?;
     }
     // An occupied port or socket must be detected before any data is written.
+    let control = control.map_err(|error| match error.into() {
+        DaemonError::Failed(error) => {
+            anyhow::anyhow!("{error}; --socket or WEFT_SOCKET selects another path").into()
+        }
+        conflict @ (DaemonError::Usage(_) | DaemonError::Refused(_)) => conflict,
+    });
     let listeners = Listeners::open(config, Some(control?)).await?;
     let sockets = Sockets::bind(config.listen)?;
     let plugin = listeners

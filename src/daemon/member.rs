@@ -129,7 +129,7 @@ pub(super) fn refuse_return(config: &Config, store: &Store) -> Result<(), Daemon
         return Ok(());
     };
     let message = format!(
-        "this node has left cluster {cluster}, and does not join again by itself. To use it again, delete {} and start the service, or run `weft init`, or `weft up --join HOST:PORT --token TOKEN`",
+        "this node has left cluster {cluster}, and does not join again by itself. To use it again, delete {} and start the service, or run `weft init`, or `weft up --join HOST:PORT --token TOKEN`, or `weft up --secret-file FILE`",
         config.data_dir.display()
     );
     Err(Failure::new(Code::Removed, message).into())

@@ -8,6 +8,7 @@ use weft_transport::{clock, trust::SharedSecrets};
 use crate::{
     DaemonError,
     config::Config,
+    known_members,
     member::{LocalMember, log_ignored_name},
 };
 
@@ -72,7 +73,11 @@ fn check_cluster(
             "a cluster with join tokens: start the node without a secret",
         ));
     }
-    if identity.cluster != secrets.cluster() {
+    // A mistyped name can be corrected until the node has met a member.
+    let has_met_members = known_members::remembered(store)?
+        .iter()
+        .any(|member| member.identity.node != identity.node);
+    if identity.cluster != secrets.cluster() && has_met_members {
         return Err(other_cluster(
             config,
             "a cluster with another name: start the node with its former setting `cluster`",

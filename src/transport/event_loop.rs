@@ -34,6 +34,7 @@ use super::{
     waiting_reads::{ReadSource, WaitingRead, WaitingReads},
 };
 use crate::core::{
+    membership::MembershipEvent,
     model::{Instant, NodeId, Vtep},
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
@@ -91,6 +92,7 @@ pub(super) struct EventLoop {
     synced: watch::Sender<SyncStates>,
     stale: watch::Sender<StaleWork>,
     unknown_keys: watch::Sender<u64>,
+    duplicates: watch::Sender<Option<SocketAddr>>,
     reads: WaitingReads,
     /// Reads that had no answer when they were sent. They do not wake the loop.
     new_reads: mpsc::Receiver<WaitingRead>,
@@ -118,9 +120,11 @@ impl EventLoop {
         let (synced, synced_seen) = watch::channel(node.netdb().networks().collect());
         let (stale, stale_seen) = watch::channel(StaleWork::default());
         let (unknown_keys, unknown_keys_seen) = watch::channel(0);
+        let (duplicates, duplicates_seen) = watch::channel(None);
         let (reads, new_reads) = mpsc::channel(COMMANDS_MAX);
         let received = Arc::<AtomicU64>::default();
         let event_loop = Self {
+            duplicates,
             unknown_keys,
             reads: WaitingReads::default(),
             new_reads,
@@ -152,6 +156,7 @@ impl EventLoop {
                 commands: sender,
                 reads,
                 unknown_keys: unknown_keys_seen,
+                duplicates: duplicates_seen,
                 received,
                 revision: revision_seen,
                 members: members_seen,
@@ -416,6 +421,24 @@ impl EventLoop {
         }
     }
 
+    fn report_duplicate(&self, event: &MembershipEvent) {
+        if let MembershipEvent::DuplicateId {
+            node,
+            holder,
+            other,
+        } = *event
+        {
+            let own = self.node.membership().as_member().identity;
+            if node == own.node {
+                self.duplicates.send_replace(
+                    [holder, other]
+                        .into_iter()
+                        .find(|address| *address != own.addr),
+                );
+            }
+        }
+    }
+
     /// Sends the pending output of the node and notifies waiting callers.
     async fn flush(&mut self) {
         self.flush_paths();
@@ -464,6 +487,7 @@ impl EventLoop {
             match event {
                 NodeEvent::Member(event) => {
                     handle::log(&event);
+                    self.report_duplicate(&event);
                     members = true;
                 }
                 NodeEvent::Changed => changed = true,

@@ -92,6 +92,7 @@ pub struct Handle {
     pub(super) reads: mpsc::Sender<WaitingRead>,
     pub(super) received: Arc<AtomicU64>,
     pub(super) unknown_keys: watch::Receiver<u64>,
+    pub(super) duplicates: watch::Receiver<Option<SocketAddr>>,
     pub(super) revision: watch::Receiver<u64>,
     pub(super) members: watch::Receiver<u64>,
     pub(super) transitions: watch::Receiver<u64>,

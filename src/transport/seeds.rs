@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use tokio::sync::watch;
+
 use super::handle::{Handle, PutError, Stopped};
 use crate::core::{
     membership::MemberUpdate,
@@ -37,6 +39,12 @@ impl Handle {
     pub async fn meet(&self, seed: NodeId, members: Vec<MemberUpdate>) -> Result<(), Stopped> {
         self.ask(move |node, now| node.meet(now, seed, members))
             .await
+    }
+
+    /// Returns a receiver that is notified each time that gossip shows another node with the id of this one, with its address.
+    #[doc(hidden)]
+    pub fn duplicates(&self) -> watch::Receiver<Option<SocketAddr>> {
+        self.duplicates.clone()
     }
 
     /// Returns whether another member with this address is alive.

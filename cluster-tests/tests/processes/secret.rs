@@ -229,7 +229,35 @@ async fn node_reports_a_later_start_of_its_id() -> anyhow::Result<()> {
 
     cluster[1].signal(Signal::SIGCONT)?;
 
-    until_fault(&cluster[1], "has started with the id of this one").await?;
+    until_fault(&cluster[1], "has the id of this one").await?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test]
+async fn copies_of_one_data_directory_report_each_other() -> anyhow::Result<()> {
+    let mut cluster = replicas(2)?;
+    cluster[0].start()?;
+    cluster[0].until_ready().await?;
+    cluster[0].stop().await?;
+    let store = Store::open(&cluster[0].data_dir())?;
+    let identity = store.identity()?.context("no identity")?;
+    // Without the address of the original, no copy refuses to start.
+    store.clear()?;
+    store.set_identity_with_secret(&identity)?;
+    drop(store);
+    fs::create_dir(cluster[1].data_dir())?;
+    fs::copy(
+        cluster[0].data_dir().join("weft.redb"),
+        cluster[1].data_dir().join("weft.redb"),
+    )?;
+
+    cluster[0].start()?;
+    cluster[1].start()?;
+
+    for at in 0..2 {
+        until_fault(&cluster[at], "has the id of this one").await?;
+    }
     cluster.stop_quietly();
     Ok(())
 }
@@ -268,9 +296,16 @@ async fn node_without_a_disk_gets_a_new_id_if_another_one_has_its_id() -> anyhow
 
 #[tokio::test]
 async fn wrong_settings_are_refused_without_showing_the_secret() -> anyhow::Result<()> {
-    let mut cluster = replicas(1)?;
+    let mut cluster = replicas(2)?;
+    // A mistyped name can be corrected.
+    cluster[0].set("WEFT_CLUSTER", "mistyped");
     cluster[0].start()?;
     cluster[0].until_ready().await?;
+    cluster[0].stop().await?;
+    cluster[0].unset("WEFT_CLUSTER");
+    cluster[0].start()?;
+    cluster[1].start()?;
+    until_entries(&cluster, 0).await?;
     cluster[0].stop().await?;
     cluster[0].unset("WEFT_JOIN");
     cluster[0].unset("WEFT_SECRET");

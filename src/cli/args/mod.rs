@@ -185,10 +185,10 @@ Examples:
     },
     /// Print a new secret, from which equal nodes form a cluster
     #[command(after_help = "\
-The command needs no daemon and stores no data. Each holder of the secret is a member with all rights, so keep it private.
+The command needs no daemon and stores no data. Each holder of the secret is a member with all rights, so let no other user read the file.
 
 Examples:
-  (umask 077; weft secret > secret)
+  weft secret > secret
   weft up --secret-file secret --join app.example     the same on each host")]
     Secret,
     /// Show the join token for new nodes

@@ -409,6 +409,12 @@ impl FromStr for Seed {
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
         let invalid = || SettingError::Seed(text.to_owned());
+        let in_brackets = text
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'));
+        let text = in_brackets
+            .filter(|inner| inner.parse::<Ipv6Addr>().is_ok())
+            .unwrap_or(text);
         if let Ok(address) = text.parse::<SocketAddr>() {
             return Ok(Self {
                 host: address.ip().to_string(),
@@ -573,6 +579,7 @@ mod tests {
             ("10.0.0.1", "10.0.0.1:9338"),
             ("::1", "[::1]:9338"),
             ("[::1]:5", "[::1]:5"),
+            ("[::1]", "[::1]:9338"),
         ] {
             let seed: Seed = text.parse().unwrap();
             assert_eq!(seed.to_string(), expected);

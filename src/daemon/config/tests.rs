@@ -97,7 +97,7 @@ fn error_in_a_file_names_the_line_and_the_cause() {
             .next(),
         Some("weft.toml:2: unknown field `port`")
     );
-    assert!(refused("port = 3").ends_with("`gossip`, `relay`"));
+    assert!(refused("port = 3").ends_with("`cluster`, `ephemeral`"));
     assert!(refused("\n\nname = \"-\"").starts_with("weft.toml:3: a name may have"));
     assert!(refused("listen = \"here\"").starts_with("weft.toml:1: invalid address"));
     assert!(refused("join = [\"a:b\"]").contains("expected HOST or HOST:PORT"));

@@ -3,13 +3,9 @@
 //! It asks only addresses that belong to no live member. The first round asks all of them, and reads wait for it: so a table is not
 //! empty while a synced member is about to answer. Later, it asks a few addresses at a time, for as long as the node runs.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    net::SocketAddr,
-    sync::PoisonError,
-    time::Duration,
-};
+mod findings;
+
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::PoisonError, time::Duration};
 
 use futures_util::{
     StreamExt,
@@ -24,16 +20,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_controller::Faults;
+
 use weft_core::{
-    diagnosis::list,
     membership::{MemberStatus, MemberUpdate},
     model::NetworkId,
-    node::decode_member_list,
+    node::{MEMBERS_REQUEST, decode_member_list},
 };
 use weft_store::Store;
-use weft_transport::{Stopped, clock, streams::StreamError};
+use weft_transport::{Stopped, clock, streams::Service};
 
+use self::findings::{SeedAnswer, SeedFindings};
 use crate::{
     config::Seed,
     known_members::{self, ANSWER_WITHIN, CONCURRENT_REQUESTS_MAX, MemberSearch},
@@ -56,27 +52,11 @@ const CONCURRENT_MAX: usize = 256;
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const ASK_ALONE_EVERY: Duration = Duration::from_secs(2);
 
-/// What a request has found at an address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum SeedAnswer {
-    /// A member, or this node.
-    Member,
-    /// No node listens there.
-    Refused,
-    /// A node with another secret or cluster name.
-    Stranger,
-
-    Silent,
-}
-
 /// Finds the members at the addresses of the seeds.
 pub struct SeedSearch {
     search: MemberSearch,
     store: Store,
-    /// The last answer of each address, and its time.
-    answers: Mutex<BTreeMap<SocketAddr, (SeedAnswer, Instant)>>,
-    /// The address of a node that has started later with the id of this one.
-    duplicate: watch::Sender<Option<SocketAddr>>,
+    findings: Mutex<SeedFindings>,
     /// Keeps new seeds from arriving between the last check of a round and its end.
     ending: tokio::sync::Mutex<()>,
     /// Cancelled when this node has met a member, or the first round has ended.
@@ -90,8 +70,7 @@ impl SeedSearch {
         Self {
             search,
             store,
-            answers: Mutex::default(),
-            duplicate: watch::Sender::default(),
+            findings: Mutex::default(),
             ending: tokio::sync::Mutex::default(),
             contacted: CancellationToken::new(),
             restart,
@@ -130,6 +109,7 @@ impl SeedSearch {
         loop {
             let mut asked = seeds.borrow_and_update().clone();
             let had_seeds = !asked.is_empty();
+            self.findings().resolved.clear();
             asked.extend(remembered.drain(..).map(|address| Seed {
                 host: address.ip().to_string(),
                 port: address.port(),
@@ -171,6 +151,7 @@ impl SeedSearch {
                 Ok(addresses) => break addresses,
                 Err(error) => error,
             };
+            self.record_addresses(seed, &[]);
             let answer = if error.kind() == io::ErrorKind::NotFound {
                 SeedAnswer::Refused
             } else {
@@ -196,6 +177,7 @@ impl SeedSearch {
         let mut requests = FuturesUnordered::new();
         let mut silent = Vec::new();
         loop {
+            self.record_addresses(seed, &addresses);
             addresses.retain(|address| !self.search.advertised.reaches_this_daemon(*address));
             addresses.shuffle(&mut clock::entropy());
             for address in std::mem::take(&mut addresses) {
@@ -215,6 +197,17 @@ impl SeedSearch {
                     resolved = resolve_again();
                 }
             }
+        }
+    }
+
+    fn record_addresses(&self, seed: &Seed, addresses: &[SocketAddr]) {
+        // The first round also asks the former addresses of members.
+        if self.search.seeds.borrow().contains(seed) {
+            self.findings()
+                .resolved
+                .entry(seed.to_string())
+                .or_default()
+                .extend(addresses);
         }
     }
 
@@ -263,6 +256,8 @@ impl SeedSearch {
         seeds: &mut watch::Receiver<Vec<Seed>>,
     ) -> Result<(), Stopped> {
         let mut members = self.search.handle.members_changed();
+        let mut duplicates = self.search.handle.duplicates();
+        duplicates.mark_unchanged();
         let mut last = Instant::now();
         let mut received = self.search.handle.datagrams_received();
         loop {
@@ -278,6 +273,11 @@ impl SeedSearch {
                     }
                 }
                 Ok(()) = members.changed(), if is_alone => {}
+                Ok(()) = duplicates.changed() => {
+                    if let Some(address) = *duplicates.borrow() {
+                        self.handle_duplicate(address, true);
+                    }
+                }
             }
             self.report().await?;
         }
@@ -286,7 +286,18 @@ impl SeedSearch {
     async fn ask_next(&self, is_alone: bool) -> Result<(), Stopped> {
         let seeds = self.search.seeds.borrow().clone();
         let found = join_all(seeds.iter().map(lookup_seed)).await;
-        let mut addresses: BTreeSet<SocketAddr> = found.into_iter().flatten().flatten().collect();
+        let resolved = seeds
+            .iter()
+            .zip(found)
+            .map(|(seed, found)| (seed.to_string(), found.into_iter().flatten().collect()));
+        self.findings().resolved = resolved.collect();
+        let mut addresses: BTreeSet<SocketAddr> = self
+            .findings()
+            .resolved
+            .values()
+            .flatten()
+            .copied()
+            .collect();
         if is_alone {
             addresses.extend(self.remembered().await);
         }
@@ -296,11 +307,13 @@ impl SeedSearch {
             }
         }
         addresses.retain(|address| !self.search.advertised.reaches_this_daemon(*address));
-        self.answers()
+        self.findings()
+            .answers
             .retain(|address, _| addresses.contains(address));
         let mut addresses = Vec::from_iter(addresses);
         addresses.shuffle(&mut clock::entropy());
-        addresses.sort_by_cached_key(|address| self.answers().get(address).map(|(_, at)| *at));
+        addresses
+            .sort_by_cached_key(|address| self.findings().answers.get(address).map(|(_, at)| *at));
         // A node that is alone shows no entry of the others, so it does not spare its requests.
         addresses.truncate(if is_alone {
             CONCURRENT_REQUESTS_MAX
@@ -314,20 +327,28 @@ impl SeedSearch {
     }
 
     async fn ask(&self, address: SocketAddr, limit: Duration) -> Result<SeedAnswer, Stopped> {
-        self.answers()
+        self.findings()
+            .answers
             .entry(address)
             .or_insert((SeedAnswer::Silent, Instant::now()));
         let answer = match self.search.node_within(address, limit).await {
-            Ok(there)
-                if there == self.search.dialer.tls().node()
-                    || self.search.handle.is_alive(there).await? =>
-            {
+            // A load balancer or NAT may lead to this node itself.
+            Ok(there) if there == self.search.dialer.tls().node() => {
+                let reply = self
+                    .search
+                    .dialer
+                    .call_directly(there, address, Service::Sync, MEMBERS_REQUEST, limit)
+                    .await;
+                if let Ok(Ok(members)) = reply.map(|reply| decode_member_list(&reply)) {
+                    self.check_id_in(&members, true).await?;
+                }
                 SeedAnswer::Member
             }
+            Ok(there) if self.search.handle.is_alive(there).await? => SeedAnswer::Member,
             Ok(there) => match self.search.members_of(there, address, limit).await {
                 Ok(members) => {
                     tracing::debug!(%address, "found a member, received its member list");
-                    self.check_id_in(&members).await?;
+                    self.check_id_in(&members, false).await?;
                     self.search.handle.meet(there, members).await?;
                     self.contacted.cancel();
                     SeedAnswer::Member
@@ -336,7 +357,9 @@ impl SeedSearch {
             },
             Err(error) => SeedAnswer::of(&error),
         };
-        self.answers().insert(address, (answer, Instant::now()));
+        self.findings()
+            .answers
+            .insert(address, (answer, Instant::now()));
         Ok(answer)
     }
 
@@ -346,27 +369,35 @@ impl SeedSearch {
             && let Ok(reply) = known_members::ask(&self.search.dialer, member, address).await
             && let Ok(members) = decode_member_list(&reply)
         {
-            self.check_id_in(&members).await?;
+            self.check_id_in(&members, false).await?;
         }
         Ok(())
     }
 
-    /// Records whether another node has started later with the id of this one.
-    async fn check_id_in(&self, members: &[MemberUpdate]) -> Result<(), Stopped> {
+    /// Looks for another node with the id of this one. An earlier start is one only in its own list, which shows that it runs.
+    async fn check_id_in(
+        &self,
+        members: &[MemberUpdate],
+        is_own_list: bool,
+    ) -> Result<(), Stopped> {
         let own = self.search.handle.own_state().await?.identity;
         let mut identities = members.iter().map(|member| member.identity);
-        let later = identities.find(|other| {
-            other.node == own.node && other.boot > own.boot && other.addr != own.addr
-        });
-        if later.is_some() && own.node.is_ephemeral() {
+        let other = identities.find(|other| other.node == own.node && other.addr != own.addr);
+        if let Some(other) = other.filter(|other| is_own_list || other.boot >= own.boot) {
+            self.handle_duplicate(other.addr, other.boot >= own.boot);
+        }
+        Ok(())
+    }
+
+    fn handle_duplicate(&self, address: SocketAddr, is_preferred: bool) {
+        self.findings().duplicate = Some((address, Instant::now()));
+        if is_preferred && self.search.dialer.tls().node().is_ephemeral() {
             tracing::warn!("another node has the id of this one, restarting with a new id");
             match self.store.clear_membership() {
                 Ok(()) => self.restart.cancel(),
                 Err(error) => tracing::warn!(%error, "cannot replace the id of this node"),
             }
         }
-        self.duplicate.send_replace(later.map(|other| other.addr));
-        Ok(())
     }
 
     /// Returns some addresses at which this node has last seen members.
@@ -392,12 +423,9 @@ impl SeedSearch {
 
     async fn report(&self) -> Result<(), Stopped> {
         let is_alone = self.is_alone().await?;
-        let answers = self
-            .answers()
-            .iter()
-            .map(|(address, (answer, _))| (*address, *answer))
-            .collect();
-        let faults = faults(&answers, is_alone, *self.duplicate.borrow());
+        let faults = self
+            .findings()
+            .faults(is_alone, self.search.advertised.address.port());
         self.search
             .controller
             .reachability
@@ -405,9 +433,9 @@ impl SeedSearch {
         Ok(())
     }
 
-    fn answers(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, (SeedAnswer, Instant)>> {
+    fn findings(&self) -> MutexGuard<'_, SeedFindings> {
         // Each change is a single insert or removal.
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -444,56 +472,4 @@ impl SearchRound {
             .insert(address)
             .then(|| Instant::now() + DOUBLE_EVERY * doublings)
     }
-}
-
-impl SeedAnswer {
-    fn of(error: &StreamError) -> Self {
-        use StreamError::{CertificateRefused, ForeignCluster, NotWeft, Unreachable};
-
-        if matches!(error, ForeignCluster { .. } | CertificateRefused { .. }) {
-            Self::Stranger
-        } else if matches!(error, NotWeft { .. })
-            || matches!(error, Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
-        {
-            Self::Refused
-        } else {
-            Self::Silent
-        }
-    }
-}
-
-/// A stranger at a stale address is no problem of a node that has found its cluster.
-fn faults(
-    answers: &BTreeMap<SocketAddr, SeedAnswer>,
-    is_alone: bool,
-    duplicate: Option<SocketAddr>,
-) -> Faults {
-    let mut faults = Faults::default();
-    let with = |wanted| {
-        answers
-            .iter()
-            .filter(move |(_, answer)| **answer == wanted)
-            .map(|(address, _)| address)
-    };
-    if with(SeedAnswer::Stranger).next().is_some() {
-        let cause = format!(
-            "the seed at {} has another secret, another cluster name, or join tokens",
-            list(with(SeedAnswer::Stranger))
-        );
-        if is_alone {
-            faults.problems.push(format!(
-                "this node has found no member, and {cause}: give all nodes the same settings"
-            ));
-        } else {
-            faults.warnings.push(format!("{cause}, and is ignored"));
-        }
-    } else if is_alone && !answers.is_empty() && with(SeedAnswer::Member).next().is_none() {
-        faults.warnings.push(format!("no member answers at {}, so this node has only its own entries: check the seeds, and that their port is open for TCP", list(answers.keys())));
-    }
-
-    if let Some(other) = duplicate {
-        faults.warnings.clear();
-        faults.problems.push(format!("the node at {other} has started with the id of this one, which the members now ignore: stop that node and empty its data directory, then restart this one"));
-    }
-    faults
 }
