@@ -17,6 +17,8 @@ const LIST_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum number of lists. If a thousand nodes join at once, one in a few hundred nodes would miss a member after
 /// two lists, and learn of it from a random probe about a second later.
 const LISTS_MIN: u64 = 3;
+/// How long the members of two groups may need to learn of each other.
+const MERGED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The requests for complete member lists.
 #[derive(Debug)]
@@ -28,6 +30,8 @@ pub(super) struct MemberListRequests {
     received: u64,
     /// Number of lists after which one without new members is the last.
     wanted: u64,
+    /// The end of the time in which a lasting difference causes a request, and the number of such differences so far.
+    merging: Option<(Instant, u64)>,
 }
 
 impl MemberListRequests {
@@ -38,12 +42,28 @@ impl MemberListRequests {
             sent: 0,
             received: 0,
             wanted: LISTS_MIN,
+            merging: None,
         }
     }
 
     /// Schedules requests, because the node has met members that may know further ones.
-    pub(super) fn request_soon(&mut self, now: Instant) {
+    pub(super) fn begin_merge(&mut self, now: Instant, repairs: u64) {
         self.wanted = self.received + LISTS_MIN;
+        self.merging = Some((now + MERGED_WITHIN, repairs));
+        self.request_soon(now);
+    }
+
+    /// Schedules a request if the members still differ after a merge. The datagram of a repair has only some of them.
+    pub(super) fn follow_repairs(&mut self, now: Instant, repairs: u64) {
+        if let Some((until, known)) = &mut self.merging
+            && std::mem::replace(known, repairs) != repairs
+            && now < *until
+        {
+            self.request_soon(now);
+        }
+    }
+
+    fn request_soon(&mut self, now: Instant) {
         let soon = now + LIST_INTERVAL;
         self.next = Some(self.next.map_or(soon, |next| next.min(soon)));
     }

@@ -39,16 +39,19 @@ impl Node {
     #[doc(hidden)]
     pub fn meet(&mut self, now: Now, seed: NodeId, members: Vec<MemberUpdate>) {
         self.membership.merge(now.instant, seed, members);
-        self.member_lists.request_soon(now.instant);
+        self.member_lists
+            .begin_merge(now.instant, self.membership.stats().repairs);
         self.process_outputs(now);
         self.netdb.sync_with_seed(now.instant, seed);
     }
 
     /// Requests member lists if two groups seem to meet. Gossip alone would leave some of so many members out for long.
     pub(super) fn follow_merge(&mut self, now: Now, new_members: usize) {
+        let repairs = self.membership.stats().repairs;
         if new_members >= MERGED_MIN && self.membership.has_shared_secret() {
-            self.member_lists.request_soon(now.instant);
+            self.member_lists.begin_merge(now.instant, repairs);
         }
+        self.member_lists.follow_repairs(now.instant, repairs);
     }
 
     /// Releases the state of the members that are no longer listed.

@@ -9,7 +9,8 @@ const NETWORK: NetworkId = NetworkId::BUILT_IN;
 
 #[test]
 fn two_groups_become_one_when_one_node_meets_the_other_group() {
-    for (seed, size) in [(1, 1), (2, 3), (3, 10), (4, 50)] {
+    // With the last seed, the first lists of two nodes lack a member.
+    for (seed, size) in [(1, 1), (2, 3), (3, 10), (10, 50)] {
         let mut world =
             Simulation::unstarted(seed, 2 * size, NoObserver, SimulationSettings::default());
         world.use_shared_secret();
@@ -18,13 +19,17 @@ fn two_groups_become_one_when_one_node_meets_the_other_group() {
             let (address, value) = world.draw_entry(NETWORK);
             world.machines[at].disk.entries.insert(address, value);
             world.join(at, at / size * size);
-            world.run_for(Duration::from_millis(50));
+            world.run_for(Duration::from_millis(20));
         }
-        assert!(until_all_have(&mut world, size), "{size}");
+        world.run_for(Duration::from_secs(10));
+        assert!(all_have(&world, size), "{size}");
 
         world.meet(size - 1, size);
 
-        assert!(until_all_have(&mut world, 2 * size), "{size}");
+        assert!(
+            until_all_have(&mut world, 2 * size, Duration::from_secs(5)),
+            "{size}"
+        );
     }
 }
 
@@ -46,26 +51,26 @@ fn node_returns_with_its_entries_after_a_minute_and_after_it_was_hidden() {
 
         world.links.heal();
 
-        assert!(until_all_have(&mut world, 3), "{minutes}");
+        assert!(
+            until_all_have(&mut world, 3, Duration::from_secs(10)),
+            "{minutes}"
+        );
     }
 }
 
-/// Returns whether each node gets this number of live members and of entries within ten seconds.
-fn until_all_have(world: &mut Simulation, count: usize) -> bool {
-    let took = world.run_until(
-        Duration::from_millis(100),
-        Duration::from_secs(10),
-        |world| {
-            let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
-            nodes.all(|node| {
-                let alive = node
-                    .membership()
-                    .list()
-                    .into_iter()
-                    .filter(|member| member.state.is_alive());
-                alive.count() == count && node.netdb().list(NETWORK, None).len() == count
-            })
-        },
-    );
-    took.is_some()
+fn until_all_have(world: &mut Simulation, count: usize, limit: Duration) -> bool {
+    let step = Duration::from_millis(100);
+    world
+        .run_until(step, limit, |world| all_have(world, count))
+        .is_some()
+}
+
+/// Returns whether each node has this number of live members and of entries.
+fn all_have(world: &Simulation, count: usize) -> bool {
+    let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+    nodes.all(|node| {
+        let members = node.membership().list();
+        let alive = members.iter().filter(|member| member.state.is_alive());
+        alive.count() == count && node.netdb().list(NETWORK, None).len() == count
+    })
 }
