@@ -81,8 +81,7 @@ pub(super) async fn leave(client: &Client, output: Output, force: bool) -> Resul
         .await
         .map_or(true, |status| status.has_allocator());
     let left = client.leave(force).await?;
-    output.answer(&left, |left| if has_allocator || left.remaining > 0 { show_left(left) } else {
-format!("node {} has left cluster {}. It reached no other member: any that run list it as down for ten minutes. The daemon stops.", left.node, left.cluster) })?;
+    output.answer(&left, |left| show_left(left, has_allocator))?;
     if let Some(daemon) = daemon {
         daemon.until_ended().await?;
     }
@@ -369,7 +368,13 @@ fn or_none(words: &[String]) -> String {
     }
 }
 
-fn show_left(left: &Left) -> String {
+fn show_left(left: &Left, has_allocator: bool) -> String {
+    if !has_allocator && left.remaining == 0 {
+        return format!(
+            "node {} has left cluster {}. It reached no other member: any that run list it as down for ten minutes. The daemon stops.",
+            left.node, left.cluster
+        );
+    }
     let rest = match left.remaining {
         0 if left.name_in_use => "all other members are down".to_owned(),
         0 => "it was the last member, so the cluster no longer exists".to_owned(),

@@ -110,7 +110,6 @@ impl Embedding {
 struct EmbeddedDaemon {
     embedding: Embedding,
     config: Config,
-
     store: Store,
 }
 

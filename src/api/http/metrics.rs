@@ -89,7 +89,6 @@ fn record(status: &Status) {
         gauge!("weft_certificate_expiry_timestamp_seconds").set(certificate.expires as f64);
     }
     gauge!("weft_ready").set(f64::from(u8::from(status.ready)));
-
     gauge!("weft_disk_full").set(f64::from(u8::from(status.disk.full)));
     gauge!("weft_uptime_seconds").set(status.uptime_ms as f64 / 1_000.0);
     if status.has_allocator() {

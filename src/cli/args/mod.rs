@@ -164,7 +164,7 @@ The command line overrides the environment, which overrides the file.
 Examples:
   weft up --secret-file secret --join app-headless --ephemeral
   weft up --init
-  weft up --join n1.example:9338 --token weft-1-……
+  weft up --join n1.example:9338 --token weft-1-…
   weft up --join n1.example:9338 --token weft-1-… --replace     this host was installed again
   weft up --listen 10.0.0.7:9338 --data-dir /srv/weft --log weft=debug")]
     Up(Box<UpArgs>),

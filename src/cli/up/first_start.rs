@@ -57,7 +57,10 @@ fn text(status: &Status, hints: Vec<(&str, String)>, is_founder: bool) -> String
     );
     lines.push(("docker", docker));
     lines.extend(hints);
-    let next = match is_founder { _ if !status.has_allocator() => "`weft members` lists the nodes, `weft table put _cluster TABLE KEY VALUE` writes an entry".to_owned(),
+    let next = match is_founder {
+        _ if !status.has_allocator() => {
+            "`weft members` lists the nodes, `weft table put _cluster TABLE KEY VALUE` writes an entry".to_owned()
+        }
         true => format!(
             "`weft token` shows the token for other hosts; there: weft up --join {} --token TOKEN",
             status.address

@@ -20,7 +20,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-
 use weft_core::{
     membership::{MemberStatus, MemberUpdate},
     model::NetworkId,
