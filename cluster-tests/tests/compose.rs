@@ -120,6 +120,29 @@ async fn experiment_has_its_settings_and_faults_in_containers() -> anyhow::Resul
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs root, Docker and Compose"]
+async fn experiment_runs_in_containers_with_a_secret() -> anyhow::Result<()> {
+    let file = "repetitions = 1\n[cluster]\nnodes = 4\nsecret = true\n[workload]\ntype = 'catch-up'\ncount = 4\ntimeout = '60s'";
+    let mut experiment = Command::new(WEFT);
+    experiment.args([
+        "--json",
+        "experiment",
+        "run",
+        "/dev/stdin",
+        "--target=compose",
+    ]);
+
+    let result: Value = run(experiment, file.as_bytes()).await?.json()?;
+
+    let changes = &result["cells"][0]["repetitions"][0]["changes"];
+    let lists = changes.as_array().context("no changes")?.iter();
+    let arrivals = lists.filter_map(Value::as_array).flatten();
+    let delays = arrivals.filter_map(|arrival| arrival["delay_ms"].as_f64());
+    assert_eq!(delays.count(), 4 * 2, "{changes}");
+    Ok(())
+}
+
 async fn page_shows_the_cluster(cluster: &mut Compose) -> anyhow::Result<()> {
     let mut browser = Browser::start().await?;
     browser.open(&cluster.start_page().await?).await?;
