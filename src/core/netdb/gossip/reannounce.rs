@@ -135,7 +135,9 @@ impl Gossip {
         if !is_little {
             return;
         }
-        let others = replica.logs().filter(|log| log.id.owner != to);
+        let others = replica
+            .logs()
+            .filter(|log| log.id.owner != to && store.is_passed_on(&log.id));
         for log in others.filter(|log| !log.entries.is_empty()) {
             let ranges = log.entries.keys().map(|seq| (*seq, *seq)).collect();
             self.queues.queue_ihave(to, log.id, ranges);

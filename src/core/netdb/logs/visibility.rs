@@ -94,7 +94,7 @@ impl LogStore {
         self.forget_member(node, RemovalReason::OwnerLeft);
     }
 
-    /// Returns whether a sync may contain a log. Each receiver begins the retention again, so a cluster whose nodes are all replaced
+    /// Returns whether to offer a log to other nodes. Each receiver begins the retention again, so a cluster whose nodes are all replaced
     /// within that time would otherwise keep the logs of all its former members.
     pub(crate) fn is_passed_on(&self, log: &LogId) -> bool {
         !self.passes_on_only_live_owners || self.owners.is_alive(log.owner)
