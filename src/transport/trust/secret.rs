@@ -31,6 +31,7 @@ type SecretBytes = Zeroizing<[u8; SECRET_LEN]>;
 
 /// One secret or two, for a cluster with a name.
 #[derive(Clone)]
+#[doc(hidden)]
 pub struct SharedSecrets {
     cluster: ClusterId,
     first: SecretBytes,
@@ -40,7 +41,7 @@ pub struct SharedSecrets {
 /// Why a text is no list of secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the texts describe the variants")]
+#[doc(hidden)]
 pub enum SecretError {
     #[error("the secret is empty: create one with `weft secret`")]
     Empty,
