@@ -104,6 +104,10 @@ async fn measure(
     repetitions: usize,
     keep: &mut impl FnMut(Sample),
 ) -> anyhow::Result<()> {
+    ensure!(
+        cluster.has_allocator() != cell.settings.has_secret,
+        "the cluster was not formed as `cluster.secret` demands"
+    );
     cluster.start_all().await?;
     let state = until_recovered(cluster)
         .await
