@@ -98,16 +98,8 @@ async fn readme_examples_work_as_printed() -> anyhow::Result<()> {
 async fn experiment_has_its_settings_and_faults_in_containers() -> anyhow::Result<()> {
     let file = "repetitions = 1\n[cluster]\nnodes = 4\nsettings.gossip = { direct-up-to = 0, fan-out = 0, ring-neighbours = 0 }\n\
         [workload]\ncount = 4\ntimeout = '60s'\n[[fault]]\ntype = 'kill'\nnodes = 2";
-    let mut experiment = Command::new(WEFT);
-    experiment.args([
-        "--json",
-        "experiment",
-        "run",
-        "/dev/stdin",
-        "--target=compose",
-    ]);
 
-    let result: Value = run(experiment, file.as_bytes()).await?.json()?;
+    let result = run_experiment(file).await?;
 
     let deliveries = result["cells"][0]["analysis"]["deliveries"]
         .as_object()
@@ -124,6 +116,18 @@ async fn experiment_has_its_settings_and_faults_in_containers() -> anyhow::Resul
 #[ignore = "needs root, Docker and Compose"]
 async fn experiment_runs_in_containers_with_a_secret() -> anyhow::Result<()> {
     let file = "repetitions = 1\n[cluster]\nnodes = 4\nsecret = true\n[workload]\ntype = 'catch-up'\ncount = 4\ntimeout = '60s'";
+
+    let result = run_experiment(file).await?;
+
+    let changes = &result["cells"][0]["repetitions"][0]["changes"];
+    let lists = changes.as_array().context("no changes")?.iter();
+    let arrivals = lists.filter_map(Value::as_array).flatten();
+    let delays = arrivals.filter_map(|arrival| arrival["delay_ms"].as_f64());
+    assert_eq!(delays.count(), 4 * 2, "{changes}");
+    Ok(())
+}
+
+async fn run_experiment(file: &str) -> anyhow::Result<Value> {
     let mut experiment = Command::new(WEFT);
     experiment.args([
         "--json",
@@ -132,15 +136,7 @@ async fn experiment_runs_in_containers_with_a_secret() -> anyhow::Result<()> {
         "/dev/stdin",
         "--target=compose",
     ]);
-
-    let result: Value = run(experiment, file.as_bytes()).await?.json()?;
-
-    let changes = &result["cells"][0]["repetitions"][0]["changes"];
-    let lists = changes.as_array().context("no changes")?.iter();
-    let arrivals = lists.filter_map(Value::as_array).flatten();
-    let delays = arrivals.filter_map(|arrival| arrival["delay_ms"].as_f64());
-    assert_eq!(delays.count(), 4 * 2, "{changes}");
-    Ok(())
+    run(experiment, file.as_bytes()).await?.json()
 }
 
 async fn page_shows_the_cluster(cluster: &mut Compose) -> anyhow::Result<()> {
