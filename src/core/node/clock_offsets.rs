@@ -2,7 +2,8 @@
 //!
 //! A wrong clock must not disturb the cluster: until it is corrected, timestamps and the validity of certificates use
 //! the time on which a majority of the nodes agrees. Each node exchanges its time with a random member now and then, in
-//! the datagram of a probe. The delay of a datagram is far below the differences that matter.
+//! the datagram of a probe. A datagram that has waited, for example for a paused process, makes the sender's clock look
+//! behind. So such a time counts only as the prompt answer to a question.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,6 +21,8 @@ const FIRST_EXCHANGES: u8 = 5;
 pub(super) const ASKED_FOR_WRITE: usize = 4;
 /// How long writes wait for their answers. Without a majority, they then use this node's clock.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
+/// An answer is prompt if no question has been open for longer than this.
+const PROMPT_WITHIN: Duration = Duration::from_secs(5);
 /// A change of the wall clock that the monotonic clock does not show is a step above this.
 const STEP_MIN: u64 = 1_000;
 /// Clocks agree up to this difference, in milliseconds. Half of the difference that release 0.1.0 tolerates.
@@ -49,6 +52,8 @@ pub(super) struct ClockOffsets {
     first_exchanges: u8,
     /// When the members were asked for a write, since the start or the last step of the clock.
     asked_at: Option<Instant>,
+    /// When the first question since the last answer was sent.
+    open_since: Option<Instant>,
 }
 
 impl ClockOffsets {
@@ -77,7 +82,7 @@ impl ClockOffsets {
             Some(left) => self.first_exchanges = left,
             None => self.next_exchange = now.instant + EXCHANGE_EVERY,
         }
-        Some(encode(now.wall, true))
+        Some(self.ask(now))
     }
 
     /// Returns a record for several members, if a write needs the time of the majority and that is still unknown.
@@ -86,7 +91,12 @@ impl ClockOffsets {
             return None;
         }
         self.asked_at = Some(now.instant);
-        Some(encode(now.wall, true))
+        Some(self.ask(now))
+    }
+
+    fn ask(&mut self, now: Now) -> Vec<u8> {
+        self.open_since.get_or_insert(now.instant);
+        encode(now.wall, true)
     }
 
     /// Returns whether the answers to that record may still give a majority.
@@ -95,13 +105,19 @@ impl ClockOffsets {
             && self.compare().offset.is_none()
     }
 
-    /// Handles the time of a member. Returns the record to answer with, if the member wants one.
+    /// Handles the time of a member. Returns a record for that member, if it wants an answer or must be asked.
     pub(super) fn handle_record(&mut self, now: Now, from: NodeId, body: &[u8]) -> Option<Vec<u8>> {
         let (time, rest) = body.split_first_chunk::<TIME_LEN>()?;
         let mut bytes = [0; 8];
         bytes[8 - TIME_LEN..].copy_from_slice(time);
         let offset = i64::try_from(u64::from_be_bytes(bytes)).unwrap_or(i64::MAX)
             - i64::try_from(now.wall.0).unwrap_or(i64::MAX);
+        let is_question = rest.first() == Some(&1);
+        let is_recent = |at| now.instant < at + PROMPT_WITHIN;
+        let is_prompt_answer = !is_question && self.open_since.take().is_none_or(is_recent);
+        if offset < 0 && !within_tolerance(offset, 0) && !is_prompt_answer {
+            return Some(self.ask(now));
+        }
         if self.measured.len() >= MEASURED_MAX && !self.measured.contains_key(&from) {
             let oldest = self.measured.iter().min_by_key(|(_, (at, _))| *at);
             if let Some((&oldest, _)) = oldest {
@@ -109,7 +125,7 @@ impl ClockOffsets {
             }
         }
         self.measured.insert(from, (now.instant, offset));
-        (rest.first() == Some(&1)).then(|| encode(now.wall, false))
+        is_question.then(|| encode(now.wall, false))
     }
 
     pub(super) fn forget(&mut self, node: NodeId) {
@@ -210,6 +226,22 @@ mod tests {
 
         assert_eq!(offsets.compare().correction(), 0);
         assert!(offsets.poll_exchange(at(2_000, 0)).is_some());
+    }
+
+    #[test]
+    fn late_answer_is_asked_for_again() {
+        let mut offsets = measure(&[], 0);
+        offsets.poll_exchange(at(0, 0)).unwrap();
+        let resumed = at(60_000, 0);
+        offsets.poll_exchange(resumed).unwrap();
+        let behind = encode(at(0, 0).wall, false);
+
+        let question = offsets.handle_record(resumed, NodeId(1), &behind);
+        assert_eq!(question, Some(encode(resumed.wall, true)));
+        assert_eq!(offsets.compare().members, 0);
+
+        assert_eq!(offsets.handle_record(resumed, NodeId(1), &behind), None);
+        assert_eq!(offsets.compare().wrong[&NodeId(1)], -60_000);
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //! detect.
 
 mod addresses;
+#[cfg(test)]
+mod clocks;
 mod closed_udp;
 #[cfg(test)]
 mod costs;
