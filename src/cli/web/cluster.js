@@ -114,7 +114,8 @@ export class Cluster {
         // A path changes without an event.
         const hasTunnels = [...this.members.values()].some((member) => member.path && member.path !== "direct");
         if (hasTunnels || this.failures.has("nodes")) this.loadMembers();
-        if (this.failures.has("networks")) this.loadNetworks();
+        // The backends of a service can change a moment after the event of their endpoint.
+        if (this.services.length > 0 || this.failures.has("networks")) this.loadNetworks();
     }
 
     /** Returns why the page may show old data; empty if it is current. */

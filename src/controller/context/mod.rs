@@ -10,7 +10,7 @@ pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod pending_removals;
-mod readiness;
+pub(super) mod readiness;
 pub(super) mod setup_state;
 pub(super) mod tasks;
 pub(super) mod temporary_entries;

@@ -231,7 +231,7 @@ impl FaultSource for TableReadiness {
     }
 }
 
-fn not_synced(network: NetworkId, subject: &str) -> ControllerError {
+pub(crate) fn not_synced(network: NetworkId, subject: &str) -> ControllerError {
     ControllerError::Named {
         text: format!(
             "this node has not synced {subject} yet: try again, or use another node; `weft doctor` checks the connections to other nodes"

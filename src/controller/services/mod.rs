@@ -1,5 +1,6 @@
 //! Services: the leader stores them, and every node balances the connections of its own clients.
 
+mod backends;
 mod balancers;
 mod define;
 mod discovery;
@@ -218,7 +219,7 @@ impl Services {
         let retried = async move {
             let record = this.retry_now(&network, &name).await?;
             let nodes = this.context.admitted_names().await?;
-            Ok(this.view(&network, record, &nodes).await)
+            this.view(&network, record, &nodes).await
         };
         self.context.run_to_completion(retried).await
     }
@@ -234,7 +235,7 @@ impl Services {
                 .find(|network| network.id == row.record.network)
                 && !is_reservation(&row.record.spec)
             {
-                services.push(self.view(network, row.record, &nodes).await);
+                services.push(self.view(network, row.record, &nodes).await?);
             }
         }
         Ok(services)
@@ -269,9 +270,8 @@ impl Services {
     pub async fn inspect(&self, network: &str, name: &str) -> Result<Service, ControllerError> {
         let network = self.context.network(network).await?;
         let record = self.find(&network, name).await?;
-        Ok(self
-            .view(&network, record, &self.context.admitted_names().await?)
-            .await)
+        self.view(&network, record, &self.context.admitted_names().await?)
+            .await
     }
 
     /// Removes a service, or the reservation of its addresses, and waits until the live nodes have closed its ports.
@@ -353,9 +353,8 @@ impl Services {
         };
         let record = self.define(network, change, true).await?;
         tracing::info!(network = %network.name, service = %name, "service created");
-        Ok(self
-            .view(network, record, &self.context.admitted_names().await?)
-            .await)
+        self.view(network, record, &self.context.admitted_names().await?)
+            .await
     }
 
     /// Proposes a change of a service, and waits until this node has received it.
@@ -479,40 +478,6 @@ impl Services {
         let found = found.filter(|record| !is_reservation(&record.spec));
         let (network, name) = (network.name.clone(), name.to_owned());
         Ok(found.ok_or(ServiceError::NotFound { network, name })?)
-    }
-
-    async fn view(
-        &self,
-        network: &NetworkRecord,
-        record: ServiceRecord,
-        nodes: &BTreeMap<NodeId, Name>,
-    ) -> Service {
-        let mut backends = Vec::new();
-        if let Some(of_network) = self.balancers.get(network.id) {
-            let state = of_network.lock().await;
-            backends.extend(
-                state
-                    .rules
-                    .balancer
-                    .backends(&record.name)
-                    .map(|it| ServiceBackend {
-                        id: it.record.id,
-                        name: it.record.name.clone(),
-                        node: node_name(nodes, it.node),
-                        addresses: it.record.addresses().map(|it| it.0.addr()).collect(),
-                        healthy: !it.readiness.is_unhealthy,
-                        draining: it.readiness.is_draining,
-                    }),
-            );
-        }
-        backends.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
-        Service {
-            name: record.name,
-            network: network.name.clone(),
-            addresses: record.addresses,
-            spec: record.spec,
-            backends,
-        }
     }
 }
 

@@ -17,6 +17,7 @@ mod leader;
 mod probe_servers;
 mod reservations;
 mod restarts;
+mod services;
 mod shared_keys;
 mod tables;
 

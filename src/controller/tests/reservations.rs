@@ -68,7 +68,7 @@ async fn command_removes_a_reservation_or_takes_it_over() {
 }
 
 /// Starts a leader with one container in a network that permits eight reservations.
-async fn start() -> (Node, TempDir) {
+pub(super) async fn start() -> (Node, TempDir) {
     let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
     let node = cluster.start(1, &disk, Spy::new().0).await;
     let registry = &node.controller.parts.registry;
