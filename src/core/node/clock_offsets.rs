@@ -54,6 +54,8 @@ pub(super) struct ClockOffsets {
     asked_at: Option<Instant>,
     /// When the first question since the last answer was sent.
     open_since: Option<Instant>,
+    /// How many more answers may be as old as the question of a write: those to it, and one to an exchange at the same time.
+    answers_due: usize,
 }
 
 impl ClockOffsets {
@@ -91,6 +93,7 @@ impl ClockOffsets {
             return None;
         }
         self.asked_at = Some(now.instant);
+        self.answers_due = ASKED_FOR_WRITE + 1;
         Some(self.ask(now))
     }
 
@@ -113,8 +116,7 @@ impl ClockOffsets {
         let offset = i64::try_from(u64::from_be_bytes(bytes)).unwrap_or(i64::MAX)
             - i64::try_from(now.wall.0).unwrap_or(i64::MAX);
         let is_question = rest.first() == Some(&1);
-        let is_recent = |at| now.instant < at + PROMPT_WITHIN;
-        let is_prompt_answer = !is_question && self.open_since.take().is_none_or(is_recent);
+        let is_prompt_answer = !is_question && self.handle_answer(now.instant);
         if offset < 0 && !within_tolerance(offset, 0) && !is_prompt_answer {
             return Some(self.ask(now));
         }
@@ -126,6 +128,14 @@ impl ClockOffsets {
         }
         self.measured.insert(from, (now.instant, offset));
         is_question.then(|| encode(now.wall, false))
+    }
+
+    /// Returns whether an answer is prompt. It does not name its question, so the oldest one that may be open counts.
+    fn handle_answer(&mut self, now: Instant) -> bool {
+        let for_write = self.asked_at.filter(|_| self.answers_due > 0);
+        self.answers_due = self.answers_due.saturating_sub(1);
+        let mut questions = self.open_since.take().into_iter().chain(for_write);
+        questions.all(|at| now < at + PROMPT_WITHIN)
     }
 
     pub(super) fn forget(&mut self, node: NodeId) {
@@ -242,6 +252,27 @@ mod tests {
 
         assert_eq!(offsets.handle_record(resumed, NodeId(1), &behind), None);
         assert_eq!(offsets.compare().wrong[&NodeId(1)], -60_000);
+    }
+
+    #[test]
+    fn no_late_answer_to_the_question_of_a_write_counts() {
+        let (asked, resumed) = (at(0, 0), at(60_000, 0));
+        let behind = encode(asked.wall, false);
+        let members = Vec::from_iter((0..=ASKED_FOR_WRITE as u64).map(NodeId));
+        for before_pause in 0..members.len() {
+            let mut offsets = measure(&[], 0);
+            offsets.poll_exchange_for_write(asked).unwrap();
+            offsets.poll_exchange(asked).unwrap();
+
+            for (index, member) in members.iter().enumerate() {
+                let now = if index < before_pause { asked } else { resumed };
+                offsets.handle_record(now, *member, &behind);
+            }
+            assert_eq!(offsets.compare().members, before_pause);
+
+            offsets.handle_record(resumed, NodeId(1), &behind);
+            assert_eq!(offsets.measured[&NodeId(1)].1, -60_000);
+        }
     }
 
     #[test]
