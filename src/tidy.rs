@@ -13,7 +13,7 @@ use weft_core::keys::{self, KeyPlace};
 const CORE_MODULES: &str = "keys model wire membership netdb watch ipam prevote overlay paths tables stale services policy diagnosis allocator node";
 /// The same for the controller. Only the modules after `Controller` use that type.
 const CONTROLLER_MODULES: &str = "error view context cluster feature members trust ipam addresses networks endpoints tables attachments \
-    restores services policy drivers bench status diagnosis decode Controller operations leave stream_handlers run tests";
+    restores allocator_start services policy drivers bench status diagnosis decode Controller operations leave stream_handlers run tests";
 
 /// Entries of the top level, apart from dotfiles and the files that `.gitignore` names.
 const TOP_LEVEL: [&str; 13] = [

@@ -217,11 +217,15 @@ async fn dispatch(
         }
         Command::Compose(command) => lab::compose(output, command, &program?).await,
         Command::Chaos(args) => {
-            let has_secret = args.secret;
+            let trust = match (args.allocator, args.secret) {
+                (true, _) => Some(chaos::ChaosTrust::SecretWithAllocator),
+                (false, true) => Some(chaos::ChaosTrust::Secret),
+                (false, false) => None,
+            };
             Ok(Box::pin(chaos::run_with(
                 output,
                 args.into(),
-                has_secret,
+                trust,
                 program?,
                 isolated,
             ))

@@ -177,7 +177,8 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         lines.extend([
             (
                 "allocator",
-                "none: the cluster has the tables of _cluster, but no networks".to_owned(),
+                "none: only the tables of _cluster; `weft cluster start-allocator` adds networks"
+                    .to_owned(),
             ),
             ("members", show_members(&status.members)),
         ]);

@@ -136,6 +136,10 @@ fn show_removed(removed: &RemovedMember) -> String {
     } else {
         ""
     };
-    let keys = show_rotated(&removed.keys);
+    let keys = if removed.keys.retired {
+        show_rotated(&removed.keys)
+    } else {
+        "its name, addresses and vote are free\nthis revokes nothing: with the secret, its host can return as a new node".to_owned()
+    };
     format!("node {name} {} removed; {keys}{token}", removed.node)
 }

@@ -32,7 +32,7 @@ impl Controller {
     /// The leave of a node without a data directory, which is about to stop. It is never refused.
     #[doc(hidden)]
     pub async fn leave_as_ephemeral(&self) -> Result<(), ControllerError> {
-        if self.context.has_allocator() {
+        if self.context.is_registered().await? {
             self.ephemeral.leave().await?;
         }
         self.parts.handle.leave().await?;
@@ -56,9 +56,9 @@ impl Controller {
         let members = self.parts.handle.members().await?;
         let mut others = members.iter().filter(|member| member.node != node);
         self.trust.removal.mark_leaving();
-        let has_allocator = self.context.has_allocator();
-        let mut is_removed = !has_allocator;
-        if has_allocator && (!force || others.any(|member| member.state.is_alive())) {
+        let is_registered = self.context.is_registered().await?;
+        let mut is_removed = !is_registered;
+        if is_registered && (!force || others.any(|member| member.state.is_alive())) {
             // Without a leader, this would only delay the leave.
             if self.parts.raft.leader().is_some() {
                 self.addresses.return_all().await?;

@@ -11,6 +11,7 @@
 //! waiting.
 
 mod addresses;
+mod allocator_start;
 mod attachments;
 mod bench;
 mod cluster;
@@ -69,6 +70,8 @@ use self::{
 
 #[doc(hidden)]
 pub use self::networks::unused::{DEFINITION_OPTION, EngineContainers, PROJECT_LABEL};
+#[doc(hidden)]
+pub use allocator_start::{AllocatorSettings, AllocatorStart, AllocatorStartError, SeedCheck};
 #[doc(hidden)]
 pub use bench::{BENCH_CAPABILITY, BENCH_MAX, LEADERLESS_BENCH_CAPABILITY};
 pub use bench::{
@@ -227,6 +230,9 @@ pub struct Controller {
     pub drivers: DriverReports,
     /// Benchmarks.
     pub bench: Benchmarks,
+    /// The start of the allocator in a cluster with a shared secret.
+    #[doc(hidden)]
+    pub allocator_start: Arc<AllocatorStart>,
     /// Backups, and consistency after a restore.
     #[doc(hidden)]
     pub restores: Arc<Restores>,
@@ -347,6 +353,7 @@ impl Controller {
         });
         Self {
             ephemeral: EphemeralMembers::new(&parts, &trust.removal),
+            allocator_start: AllocatorStart::new(&parts, &context, &members),
             bench,
             trust,
             restores,

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
@@ -45,17 +45,14 @@ impl Controller {
             // The comparison with the leader's state needs these.
             self.members.clone().follow_leader().boxed(),
             self.trust.removal.clone().follow_removed().boxed(),
+            self.with_allocator(Restores::clone(&self.restores).run()),
         ];
-        let with_allocator = self.context.has_allocator().then(|| {
-            [
-                self.trust.keys.clone().ask_for_keys().boxed(),
-                Restores::clone(&self.restores).run().boxed(),
-            ]
-        });
-        for task in early
-            .into_iter()
-            .chain(with_allocator.into_iter().flatten())
-        {
+        let of_trust = if self.context.has_tokens() {
+            self.trust.keys.clone().ask_for_keys().boxed()
+        } else {
+            self.with_allocator(self.members.clone().keep_registered_listed())
+        };
+        for task in early.into_iter().chain([of_trust]) {
             monitor.spawn_on(&mut tasks, task);
         }
         let mut routes = Default::default();
@@ -72,7 +69,7 @@ impl Controller {
         }
         let background = [
             self.attachments.clone().follow_networks().boxed(),
-            self.members.clone().announce_leadership().boxed(),
+            self.with_allocator(self.clone().announce_leadership()),
             self.members.clone().report_members().boxed(),
             self.members.clone().publish_paths().boxed(),
             self.members.clone().store_path_history().boxed(),
@@ -100,21 +97,21 @@ impl Controller {
             self.services.clone().follow_labels().boxed(),
             self.bench.clone().supervise_networks().boxed(),
             self.bench.clone().supervise_leaderless().boxed(),
+            self.with_allocator(self.ephemeral.clone().run()),
+            self.with_allocator(Restores::clone(&self.restores).follow_received()),
         ];
-        let with_allocator = self.context.has_allocator().then(|| {
+        let with_tokens = self.context.has_tokens().then(|| {
             [
                 self.tables.clone().follow_built_in().boxed(),
-                self.ephemeral.clone().run().boxed(),
                 self.trust.keys.clone().follow_keys().boxed(),
                 self.trust.authorities.clone().lead_ca_rotation().boxed(),
                 self.trust.keys.clone().rotate_when_due().boxed(),
                 self.trust.certificates.clone().renew_when_due().boxed(),
-                Restores::clone(&self.restores).follow_received().boxed(),
             ]
         });
         for task in background
             .into_iter()
-            .chain(with_allocator.into_iter().flatten())
+            .chain(with_tokens.into_iter().flatten())
         {
             monitor.spawn_on(&mut tasks, task);
         }
@@ -129,6 +126,25 @@ impl Controller {
         self.publisher.stop_address_checks();
         tasks.shutdown().await;
         outcome
+    }
+
+    /// Delays a task until the cluster has an allocator.
+    fn with_allocator(
+        &self,
+        task: impl Future<Output = Result<(), Stopped>> + Send + 'static,
+    ) -> BoxFuture<'static, Result<(), Stopped>> {
+        let context = self.context.clone();
+        let task = task.boxed();
+        Box::pin(async move {
+            context.until_allocator().await?;
+            task.await
+        })
+    }
+
+    /// Other nodes learn of the first leader only after its first commands, so they see the settings of the allocator.
+    async fn announce_leadership(self) -> Result<(), Stopped> {
+        self.allocator_start.until_complete().await?;
+        self.members.announce_leadership().await
     }
 
     async fn forward_cluster_log(
@@ -184,9 +200,11 @@ impl Controller {
             Ok(endpoints.chain(entries).collect::<BTreeSet<_>>())
         });
         let networks = networks.await?;
-        if !networks.is_empty() && self.context.has_allocator() {
+        let mut allocated = networks.clone();
+        allocated.remove(&NetworkId::BUILT_IN);
+        if !allocated.is_empty() {
             // A rollback of the leader may be undetected. Without the list, a node still serves its own entries.
-            let listed = timeout(LIST_WITHIN, self.context.until_listed(&networks));
+            let listed = timeout(LIST_WITHIN, self.context.until_listed(&allocated));
             let ((), _) = tokio::join!(self.restores.until_compared(), listed);
         }
         let mut count = 0;

@@ -99,6 +99,7 @@ impl Controller {
             MemberRequest::NetworkUse(network) => {
                 codec::encode(&Box::pin(self.networks.is_used_here(network)).await)
             }
+            MemberRequest::StartAllocator => codec::encode(&self.allocator_start.permit(from)),
             MemberRequest::Diagnose(query) => {
                 self.diagnosis.answer(&query).await.map_err(CallRejection)?
             }

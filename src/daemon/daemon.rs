@@ -155,9 +155,10 @@ impl Daemon {
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
         let has_secret = store.has_shared_secret()?;
-        let tls = tls
-            .map_err(anyhow::Error::from)?
-            .with_shared_secret(has_secret);
+        let mut tls = tls.map_err(anyhow::Error::from)?;
+        if has_secret {
+            tls = tls.with_shared_secret(store.founding());
+        }
         let StartOptions {
             publish_ports,
             gossip,
@@ -261,6 +262,13 @@ impl Daemon {
         restored.map_err(anyhow::Error::from)?;
         // With a shared secret, most members of the last run may be gone for good. The search asks their addresses.
         let last_others = if has_secret {
+            if store.founding().id().is_some() {
+                // These are registered, and may have containers although their daemon is away.
+                let with_disk = remembered
+                    .iter()
+                    .filter(|member| !member.identity.node.is_ephemeral());
+                known_members::restore(&handle, with_disk.copied().collect()).await?;
+            }
             Some(Vec::from_iter(
                 remembered
                     .into_iter()
@@ -309,6 +317,9 @@ impl Daemon {
             lifetimes: lifetimes(config),
             clock,
         });
+        if config.replace {
+            controller.restores.replace_namesake();
+        }
         controller.set_listeners(DaemonListeners {
             port: sockets.addr.port(),
             dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
@@ -379,19 +390,23 @@ impl Daemon {
             );
             asked.await.map_err(anyhow::Error::from)?;
         }
+        let seeds = embedding.map_or_else(
+            || watch::Sender::new(config.join.clone()),
+            |embedding| embedding.seeds.clone(),
+        );
+        daemon.search_members(seeds, dialer.clone(), unchecked, refusals);
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed, last_others);
+        daemon.spawn(stale::release_replaced_hosts(
+            daemon.handle.clone(),
+            dialer.clone(),
+        ));
         if embedding.is_none() {
             daemon.spawn_tasks_of_process();
         }
         if !is_settled {
             daemon.check_boot(dialer.clone(), boot);
         }
-        let seeds = embedding.map_or_else(
-            || watch::Sender::new(config.join.clone()),
-            |embedding| embedding.seeds.clone(),
-        );
-        daemon.search_members(seeds, dialer.clone(), unchecked, refusals);
         daemon.follow_address(config, dialer, moves);
         Ok(daemon)
     }
@@ -508,6 +523,8 @@ impl Daemon {
                 self.outdated_boot.clone(),
             ));
             self.seed_search = Some(seed_search.clone());
+            let check = Arc::<SeedSearch>::downgrade(&seed_search);
+            self.controller.allocator_start.set_seed_check(check);
             self.spawn(async move { seed_search.run().await });
         }
         self.spawn(async move {
@@ -619,7 +636,7 @@ impl Daemon {
         self.spawn(super::panics::report(self.controller.reachability.clone()));
         self.spawn(node_names::follow(
             self.handle.clone(),
-            self.controller.context.has_allocator(),
+            self.controller.context.has_tokens(),
         ));
         self.spawn(super::clock_step::follow(super::clock_step::file(
             &self.socket,

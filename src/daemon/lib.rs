@@ -97,6 +97,18 @@ impl SecretStart {
         let memory = is_ephemeral.then(Store::in_memory).transpose()?;
         Ok(Self { secrets, memory })
     }
+
+    /// Gives a node without a data directory a new id after its removal. Returns `false` if it has one, or has lost endpoints.
+    pub fn renew_id(&self) -> Result<bool, DaemonError> {
+        let Some(store) = &self.memory else {
+            return Ok(false);
+        };
+        let has_endpoints = !store.endpoints()?.is_empty();
+        if !has_endpoints {
+            store.clear_membership()?;
+        }
+        Ok(!has_endpoints)
+    }
 }
 
 /// What a start needs in addition to the [`Config`].

@@ -9,6 +9,7 @@ use weft_core::{
     allocator::{NodeAdmission, TokenSecret},
     membership::MemberUpdate,
     model::{Hlc, NodeId, UnixMillis},
+    wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
 use weft_raft::{RecoverError, Recovery};
 use weft_store::{NodeIdentity, Store};
@@ -24,26 +25,47 @@ pub fn successor(
     backup: Backup,
     life: Duration,
 ) -> anyhow::Result<(Recovery, NodeIdentity, Vec<MemberUpdate>)> {
-    let Backup { header, raft } = backup;
+    let Backup {
+        header,
+        raft,
+        secret_cluster,
+    } = backup;
     let state = raft.state();
-    let parts = state.cluster().zip(state.ca()).zip(state.ring());
-    let ((cluster, (cert_der, key_der)), ring) = parts.context("it contains no cluster")?;
-    let ca = Ca {
-        cert_der: cert_der.to_vec(),
-        key_der: key_der.0.clone().into(),
-    };
     let node = NodeId::generate(&mut clock::entropy(), false);
-    let key = NodeKey::generate()?;
+    let cluster = secret_cluster
+        .or(state.cluster())
+        .context("it contains no cluster")?;
+    // With a shared secret, the start derives these.
+    let mut key_hash = [0; 32];
+    let mut credentials = Vec::new();
+    let mut ring = CommittedKeyring {
+        version: 0,
+        keys: Keyring::new(KeyId(0), ClusterKey::random(&mut clock::entropy())),
+    };
+    if secret_cluster.is_none() {
+        let ((cert_der, key_der), committed) = state
+            .ca()
+            .zip(state.ring())
+            .context("it contains no keys")?;
+        let ca = Ca {
+            cert_der: cert_der.to_vec(),
+            key_der: key_der.0.clone().into(),
+        };
+        let key = NodeKey::generate()?;
+        key_hash = key_digest(&key.csr(node)?)?;
+        credentials = founding::certify(key, &ca, (node, cluster), life)?;
+        ring = committed;
+    }
     let admission = NodeAdmission {
         node,
         name: header.name.clone(),
-        key: key_digest(&key.csr(node)?)?,
+        key: key_hash,
     };
     let identity = NodeIdentity {
         node,
         name: header.name,
         cluster,
-        credentials: founding::certify(key, &ca, (node, cluster), life)?,
+        credentials,
         ring,
     };
     let recovery =
@@ -77,7 +99,7 @@ pub(super) fn recover_only_voter(
     let recovered = match Recovery::inspect(store, node) {
         Ok(found) if found.is_done() => {
             tracing::warn!(
-                "the data of the only voter was copied or restored: the cluster is recovered, and has a new join token"
+                "the data of the only voter was copied or restored: the cluster is recovered; if it has join tokens, `weft token` shows the new one"
             );
             recover(found, store, &BTreeSet::new(), lost_until)
         }

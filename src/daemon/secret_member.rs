@@ -73,11 +73,12 @@ fn check_cluster(
             "a cluster with join tokens: start the node without a secret",
         ));
     }
-    // A mistyped name can be corrected until the node has met a member.
+    // A mistyped name can be corrected until the node has met a member, or has an allocator.
     let has_met_members = known_members::remembered(store)?
         .iter()
         .any(|member| member.identity.node != identity.node);
-    if identity.cluster != secrets.cluster() && has_met_members {
+    if identity.cluster != secrets.cluster() && (has_met_members || store.founding().id().is_some())
+    {
         return Err(other_cluster(
             config,
             "a cluster with another name: start the node with its former setting `cluster`",

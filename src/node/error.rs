@@ -47,7 +47,7 @@ pub enum ErrorKind {
     Stopped,
     /// Any other cause, such as an error of the disk or of a driver.
     Other,
-    /// The cluster was formed from a secret, so it has no networks and no join tokens.
+    /// The cluster was formed from a secret, so it has no join tokens, and no networks until its allocator is started.
     NoAllocator,
 }
 

@@ -34,8 +34,8 @@
 //! ```
 //!
 //! A [`Node`] is an ordinary member of a Weft cluster. It needs no root, no file and no daemon. All nodes with one
-//! [secret](NodeBuilder::secret) form a cluster, and each has a copy of its [tables](Node::table). A cluster with
-//! [join tokens](NodeBuilder::join) also has [networks](Network).
+//! [secret](NodeBuilder::secret) form a cluster, and each has a copy of its [tables](Node::table). With
+//! [an allocator](Node::start_allocator), it also has [networks](Network).
 //! An entry belongs to the node that wrote it, and vanishes on all nodes when that one fails.
 //!
 //! The node runs on threads of its own, so its futures work with any executor, and a busy program is not reported as down. It logs

@@ -116,7 +116,7 @@ impl Network {
         let is_compared = options.is_some();
         let request = options.unwrap_or_default().into_request(Name::new(name)?)?;
         let opened = runtime.call(async move |api| {
-            api.controller().context.require_allocator()?;
+            api.controller().context.require_allocator().await?;
             let record = find_or_create(&api, &request).await?;
             if is_compared && !request.is_fulfilled_by(&record) {
                 let message = format!(

@@ -154,8 +154,27 @@ impl Node {
             .await
     }
 
+    /// Starts the allocator in a cluster with a secret, which then has networks and addresses. Call it on one node with a data
+    /// directory. If the cluster has an allocator, it only waits for the leader.
+    ///
+    /// It fails with [`ErrorKind::Unavailable`] while a seed or a member with a data directory does not answer. That node may have
+    /// an allocator, and the nodes of two allocators stay apart.
+    pub async fn start_allocator(&self) -> Result<(), Error> {
+        let started = self
+            .runtime
+            .call(async |api| Ok(api.start_allocator(false).await?));
+        started.await.map_err(Error::without_flags)
+    }
+
+    /// As [`Self::start_allocator`], also if seeds or members do not answer.
+    pub async fn force_start_allocator(&self) -> Result<(), Error> {
+        self.runtime
+            .call(async |api| Ok(api.start_allocator(true).await?))
+            .await
+    }
+
     /// Returns a network, and creates it if the cluster has none with this name. Only its creation needs a leader. In a
-    /// cluster with a secret, it fails with [`ErrorKind::NoAllocator`].
+    /// cluster with a secret, it fails with [`ErrorKind::NoAllocator`] until the allocator [is started](Self::start_allocator).
     pub async fn network(&self, name: &str) -> Result<Network, Error> {
         Network::open(&self.runtime, name, None).await
     }
@@ -191,9 +210,13 @@ impl Node {
                 let status = api.status().await?;
                 let lacks_leader = status.lacks_leader();
                 let mut problems = status.problems;
+                let effect = if api.controller().context.has_tokens() {
+                    "no node can join"
+                } else {
+                    "it allocates no networks and addresses"
+                };
                 problems.extend(
-                    lacks_leader
-                        .then(|| "the cluster has no leader, so no node can join".to_owned()),
+                    lacks_leader.then(|| format!("the cluster has no leader, so {effect}")),
                 );
                 problems.extend(status.disk.full.then(|| "the disk is full".to_owned()));
                 Ok(problems)

@@ -76,7 +76,7 @@ use self::{
     wire::{ProposeReply, RaftMessage, RaftReply},
 };
 use crate::core::{
-    allocator::{Action, ActionResult, Allocator, Proposal},
+    allocator::{Action, ActionResult, Allocator, AllocatorError, Proposal},
     model::NodeId,
 };
 
@@ -191,7 +191,21 @@ impl Raft {
             Ok(()) | Err(OpenError::APIError(_)) => {}
             Err(OpenError::Fatal(_)) => return Err(ProposeError::Stopped),
         }
-        self.propose(genesis).await.map(|_done| ())
+        // Until this node leads, a proposal would go to other members.
+        let context = &self.inner.context;
+        let is_initialised = || self.read(|state| state.cluster().is_some());
+        let mut leadership = self.leadership();
+        let elected =
+            leadership.wait_for(|known| known.leader == Some(context.node) || is_initialised());
+        match tokio::time::timeout(context.timings.propose, elected)
+            .await
+            .map(|elected| elected.is_ok())
+        {
+            _ if is_initialised() => Err(ProposeError::Refused(AllocatorError::AlreadyInitialised)),
+            Ok(true) => self.propose(genesis).await.map(|_done| ()),
+            Ok(false) => Err(ProposeError::Stopped),
+            Err(_elapsed) => Err(ProposeError::NoLeader),
+        }
     }
 
     /// Reads the applied state. It is meaningful on voters and learners only; a follower may be slightly behind the leader.

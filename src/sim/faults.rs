@@ -7,6 +7,7 @@ use super::{observer::Observer, world::Simulation};
 use weft_core::{
     model::NodeId,
     wire::{
+        founding::Founding,
         keyring::{ClusterKey, KeyId, Keyring},
         record::RecordKind,
     },
@@ -35,6 +36,7 @@ impl<O: Observer> Simulation<O> {
         machine.disk.attached.clear();
         machine.disk.entries.clear();
         machine.disk.is_full = false;
+        machine.disk.founding = Founding::default();
     }
 
     /// Stops the program of a machine. Its disk loses all writes since the last start or the last

@@ -8,6 +8,7 @@ use std::{
 use weft_core::{
     model::{Boot, Instant, Key, NetworkId, NodeId, TableName, Value},
     node::Node,
+    wire::founding::Founding,
 };
 
 /// Minimum difference in departure time for which an overtaking datagram is counted. Shorter differences are normal
@@ -30,6 +31,9 @@ pub struct MachineDisk {
     pub(super) synced: (BTreeSet<NetworkId>, Entries),
     /// Whether the disk is full. Operations that must be stored first then fail.
     pub is_full: bool,
+    /// The founding id in a cluster with a shared secret. The running program shares it.
+    #[doc(hidden)]
+    pub founding: Founding,
 }
 
 /// A simulated machine.

@@ -20,6 +20,7 @@ use weft_core::{
     netdb::{CallId, PutMode, StreamCall, WriteError},
     node::{MEMBERS_REQUEST, Node, NodeConfig, NodeEvent, decode_member_list},
     wire::{
+        founding::FOUNDING_LEN,
         keyring::{ClusterKey, KeyId, Keyring},
         signature::{ChecksumSigner, Unsigned},
         versions::{NEWEST, OLDEST},
@@ -217,6 +218,10 @@ impl<O: Observer> Simulation<O> {
     #[doc(hidden)]
     pub fn meet(&mut self, at: usize, seed: usize) {
         let requester = self.machines[at].id;
+        if !self.admits_frame(seed, self.mark_of(at)) || !self.admits_frame(at, self.mark_of(seed))
+        {
+            return;
+        }
         let reply = self.with(seed, |node, now| {
             node.handle_stream(now, requester, MEMBERS_REQUEST)
         });
@@ -224,6 +229,33 @@ impl<O: Observer> Simulation<O> {
             let seed = self.machines[seed].id;
             self.with(at, |node, now| node.meet(now, seed, members));
         }
+    }
+
+    fn mark_of(&self, at: usize) -> [u8; FOUNDING_LEN] {
+        self.machines[at].disk.founding.mark()
+    }
+
+    /// Applies the rule of the founding id to a frame, as the streams of a running program do.
+    fn admits_frame(&self, at: usize, mark: [u8; FOUNDING_LEN]) -> bool {
+        let machine = &self.machines[at];
+        machine.node.is_some() && machine.disk.founding.admit(mark).is_ok()
+    }
+
+    /// Returns the frame with a request or a reply of a machine.
+    fn frame_of(&self, at: usize, mut body: Vec<u8>) -> Vec<u8> {
+        if self.has_shared_secret {
+            body.extend(self.mark_of(at));
+        }
+        body
+    }
+
+    /// Returns the body of a frame, unless the machine drops it.
+    fn body_for<'a>(&self, at: usize, frame: &'a [u8]) -> Option<&'a [u8]> {
+        if !self.has_shared_secret {
+            return Some(frame);
+        }
+        let (body, mark) = frame.split_last_chunk()?;
+        self.admits_frame(at, *mark).then_some(body)
     }
 
     fn start_with_members(&mut self, at: usize, members: Vec<MemberUpdate>) {
@@ -289,7 +321,7 @@ impl<O: Observer> Simulation<O> {
             node.carry_listed_networks();
         }
         if self.has_shared_secret {
-            node.use_shared_secret();
+            node.use_shared_secret(&self.machines[at].disk.founding);
         }
         node
     }
@@ -455,6 +487,7 @@ impl<O: Observer> Simulation<O> {
 
     pub(super) fn send_request(&mut self, from: (usize, Boot), call: StreamCall) {
         let StreamCall { id, request } = call;
+        let request = self.frame_of(from.0, request);
         self.counts.stream_bytes += request.len() as u64;
         let delay = self.links.draw_call_delay(&mut self.rng, request.len());
         let event = SimEvent::Request {
@@ -597,8 +630,9 @@ impl<O: Observer> Simulation<O> {
                 call,
                 bytes,
             } if boot == current => {
-                self.with(to, |node, now| match bytes {
-                    Some(reply) => drop(node.handle_stream_reply(now, call, &reply)),
+                let reply = bytes.as_deref().and_then(|frame| self.body_for(to, frame));
+                self.with(to, |node, now| match reply {
+                    Some(reply) => drop(node.handle_stream_reply(now, call, reply)),
                     None => node.handle_stream_failed(now, call),
                 });
             }
@@ -650,9 +684,14 @@ impl<O: Observer> Simulation<O> {
         let open = self.reaches(from.0, to);
         // The receiver knows the caller from its certificate.
         let requester = self.machines[from.0].id;
-        let asked = |node: &mut Node, now| node.handle_stream(now, requester, request).ok();
-        let answer = open.then(|| self.with(machine_of(to), asked));
-        let answer = answer.flatten().flatten();
+        let at = machine_of(to);
+        let request = open.then(|| self.body_for(at, request)).flatten();
+        let answer = request.and_then(|request| {
+            self.with(at, |node, now| {
+                node.handle_stream(now, requester, request).ok()
+            })?
+        });
+        let answer = answer.map(|reply| self.frame_of(at, reply));
         let sent = answer.as_ref().map_or(0, Vec::len);
         self.counts.stream_bytes += sent as u64;
         let delay = match &answer {

@@ -92,6 +92,7 @@ impl FaultyDisk {
     /// Opens the disk as the data file of a directory that contains a data file.
     pub fn store(&self, directory: &Path) -> Result<Store, StoreError> {
         Ok(Store {
+            founding: Default::default(),
             file: Arc::new(DataFile::open_on(directory, Box::new(self.clone()))?),
             endpoint_index: Arc::default(),
             fault_point: FaultPoint::default(),

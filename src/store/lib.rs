@@ -14,6 +14,7 @@ mod entries;
 mod error;
 mod fault_point;
 mod file;
+mod founding;
 mod host_memberships;
 mod intent;
 mod medium;
@@ -52,7 +53,7 @@ use self::{
 use crate::core::{
     model::{Boot, ClusterId, Generation, Labels, Name, NodeId},
     paths::PathHistory,
-    wire::codec,
+    wire::{codec, founding::Founding},
 };
 
 pub use container_engine::{EngineNotes, FormerAddress, StoredSandbox};
@@ -89,6 +90,7 @@ pub struct Store {
     file: Arc<DataFile>,
     endpoint_index: Arc<IndexCache>,
     fault_point: FaultPoint,
+    founding: Founding,
 }
 
 impl Store {
@@ -108,8 +110,12 @@ impl Store {
             file: Arc::new(file),
             endpoint_index: Arc::default(),
             fault_point: FaultPoint::default(),
+            founding: Founding::default(),
         };
         store.write(create_tables)?;
+        if let Some(id) = store.meta(founding::FOUNDING)? {
+            let _is_first = store.founding.adopt(id);
+        }
         Ok(store)
     }
 
@@ -330,6 +336,8 @@ impl Store {
             file::set_format(transaction, false)?;
             let mut meta = transaction.open_table(META)?;
             meta.remove(IDENTITY)?;
+            meta.remove(founding::FOUNDING)?;
+            meta.remove(founding::PENDING_START)?;
             meta.remove(MEMBERS)?;
             meta.remove(LABELS)?;
             meta.remove(ACROSS_NAT)?;
@@ -374,7 +382,7 @@ impl Store {
         &self,
         body: impl Fn(&WriteTransaction) -> Result<T, StorageFault>,
     ) -> Result<T, StoreError> {
-        self.file.write(Durability::Immediate, body)
+        self.write_with(Durability::Immediate, body)
     }
 
     /// Like [`Self::write`], but does not wait for the disk: a crash may revert it, until a later durable write.
@@ -382,7 +390,19 @@ impl Store {
         &self,
         body: impl Fn(&WriteTransaction) -> Result<T, StorageFault>,
     ) -> Result<T, StoreError> {
-        self.file.write(Durability::None, body)
+        self.write_with(Durability::None, body)
+    }
+
+    fn write_with<T>(
+        &self,
+        durability: Durability,
+        body: impl Fn(&WriteTransaction) -> Result<T, StorageFault>,
+    ) -> Result<T, StoreError> {
+        self.file.write(durability, |transaction| {
+            let value = body(transaction)?;
+            self.add_founding(transaction)?;
+            Ok(value)
+        })
     }
 
     /// Runs `body` on the current state. For modules with their own tables in the file.

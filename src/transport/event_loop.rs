@@ -63,7 +63,7 @@ const PATH_CALLS_MAX: usize = 256;
 /// Timeout of a stream request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the receive buffer: one byte more than the longest valid datagram, to detect longer ones.
-const READ_MAX: usize = crate::core::wire::DATAGRAM_MAX + 1;
+const READ_MAX: usize = crate::core::wire::FOUNDED_DATAGRAM_MAX + 1;
 
 /// A completed stream request.
 type Called = (CallId, Result<Bytes, StreamError>);
@@ -113,7 +113,10 @@ impl EventLoop {
         let (path_history, path_history_seen) = watch::channel(PathHistory::default());
         let (observed, observed_seen) = watch::channel(BTreeSet::new());
         let (plan, plan_seen) = watch::channel(Arc::default());
-        let node = Node::new(config, clock.now());
+        let mut node = Node::new(config, clock.now());
+        if let Some(guard) = dialer.tls().allocator_guard() {
+            node.use_shared_secret(guard.founding());
+        }
         let (revision, revision_seen) = watch::channel(node.history().revision());
         let (transitions, transitions_seen) =
             watch::channel(node.membership().history().revision());
@@ -335,6 +338,13 @@ impl EventLoop {
         let taken = (self.node).receive_datagram_from(self.clock.now(), from, datagram);
         if let Err(error) = &taken {
             tracing::trace!(%from, %error, "datagram dropped");
+            if let Some((id, guard)) = self
+                .node
+                .foreign_allocator()
+                .zip(self.dialer.tls().allocator_guard())
+            {
+                guard.record(id, from);
+            }
         }
         if self.accepted() != before && !is_in_tunnel(from) {
             self.received.fetch_add(1, Ordering::Relaxed);

@@ -13,7 +13,7 @@ use socket2::{SockRef, Type};
 use tokio::{net::UdpSocket, sync::mpsc, task::JoinSet};
 
 use crate::{
-    core::{node::PortTransmit, wire::DATAGRAM_MAX},
+    core::{node::PortTransmit, wire::FOUNDED_DATAGRAM_MAX},
     sockets::{bind_udp, open},
 };
 
@@ -126,7 +126,7 @@ fn read(socket: UdpSocket, port: Option<u16>, sender: mpsc::Sender<PathDatagram>
     let mut reader = JoinSet::new();
     reader.spawn(async move {
         // One byte more than the longest valid datagram, to detect longer ones.
-        let mut buffer = vec![0; DATAGRAM_MAX + 1];
+        let mut buffer = vec![0; FOUNDED_DATAGRAM_MAX + 1];
         loop {
             // An error reports the fate of an earlier datagram.
             let Ok((length, source)) = read.recv_from(&mut buffer).await else {

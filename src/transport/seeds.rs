@@ -14,11 +14,7 @@ impl Handle {
     /// Prepares the node of a cluster with a shared secret: it carries the built-in network, and begins its search.
     #[doc(hidden)]
     pub async fn use_shared_secret(&self) -> Result<(), PutError> {
-        self.ask(|node, now| {
-            node.use_shared_secret();
-            node.begin_search(now);
-        })
-        .await?;
+        self.begin_search().await?;
         self.attach_listed(NetworkId::BUILT_IN).await
     }
 
@@ -39,6 +35,24 @@ impl Handle {
     pub async fn meet(&self, seed: NodeId, members: Vec<MemberUpdate>) -> Result<(), Stopped> {
         self.ask(move |node, now| node.meet(now, seed, members))
             .await
+    }
+
+    /// See [`Node::keep_listed`](crate::core::node::Node::keep_listed).
+    #[doc(hidden)]
+    pub async fn keep_listed(
+        &self,
+        released: Vec<NodeId>,
+        kept: Vec<NodeId>,
+    ) -> Result<(), Stopped> {
+        self.ask(move |node, _| {
+            for member in released {
+                node.keep_listed(member, false);
+            }
+            for member in kept {
+                node.keep_listed(member, true);
+            }
+        })
+        .await
     }
 
     /// Returns a receiver that is notified each time that gossip shows another node with the id of this one, with its address.

@@ -8,6 +8,7 @@
 //! [`measure`] measures speed and network traffic without checkers.
 
 pub mod addresses;
+pub mod allocators;
 pub mod chaos;
 pub mod check;
 pub mod clock;

@@ -68,3 +68,6 @@ pub use strace::{Strace, SystemCalls};
 pub use systemd_host::SystemdHost;
 pub use underlay::{Namespace, Underlay, inside, open_in, udp_in};
 pub use until::{DEADLINE, Observation, until, until_within};
+
+/// The secret of the clusters that have one.
+pub const SECRET: &str = "fbff3e1c9a47d2e05b86c3f1709ad4e82c6b15a3de08f47b9261c5ea3d70b8f4";

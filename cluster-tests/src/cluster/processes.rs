@@ -22,6 +22,7 @@ use weft::{
 };
 
 use super::{
+    SECRET,
     node::{Node, OnDisk},
     sites::SiteNetwork,
     underlay::{Underlay, inside},
@@ -96,6 +97,15 @@ impl Cluster {
         let mut cluster = Self::empty(program, Profile::Lan)?;
         cluster.underlay = Some(underlay);
         Ok(cluster)
+    }
+
+    /// Lets the nodes that are added from now on form the cluster from a secret. The first one starts the allocator.
+    pub fn use_secret(&mut self) {
+        self.settings.push(("WEFT_SECRET", SECRET));
+    }
+
+    fn has_secret(&self) -> bool {
+        self.settings.contains(&("WEFT_SECRET", SECRET))
     }
 
     /// Sets the profile of the nodes that are added from now on.
@@ -214,9 +224,15 @@ impl Cluster {
     /// Starts an added node that initialises the cluster.
     pub async fn init_at(&mut self, at: usize) -> anyhow::Result<()> {
         let mut up = self.nodes[at].up();
-        up.arg("--init");
+        up.args((!self.has_secret()).then_some("--init"));
         self.nodes[at].start_as(up)?;
         self.nodes[at].until_ready().await?;
+        if self.has_secret() {
+            self.nodes[at]
+                .run_line("cluster start-allocator --force")
+                .await?
+                .done()?;
+        }
         Ok(())
     }
 
@@ -253,8 +269,12 @@ impl Cluster {
         seed: usize,
         ip: IpAddr,
     ) -> anyhow::Result<()> {
-        let token = self.nodes[seed].client().token().await?.token;
         let address = SocketAddr::new(ip, self.nodes[seed].address().port());
+        if self.has_secret() {
+            self.nodes[at].set("WEFT_JOIN", &address.to_string());
+            return self.nodes[at].start();
+        }
+        let token = self.nodes[seed].client().token().await?.token;
         let mut up = self.nodes[at].up();
         up.args(["--join", &address.to_string()])
             .env("WEFT_TOKEN", token);

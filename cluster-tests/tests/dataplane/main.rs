@@ -21,6 +21,7 @@ mod plugins;
 mod policy;
 mod port_process;
 mod published;
+mod secret;
 mod servers;
 mod services;
 mod soak;

@@ -32,6 +32,7 @@ mod projects;
 mod readme;
 mod restarts;
 mod rollback;
+mod secret;
 mod services;
 mod setup;
 mod soak;

@@ -50,6 +50,7 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
     let report: Value = serde_json::from_slice(&ran.stdout).context(errors)?;
     assert_eq!(report["violations"], Value::Array(Vec::new()));
     assert_eq!(report["rounds"], 5);
+    assert!(report["has_secret"] == true && report["has_allocator"] == true);
     assert!(list(&report["faults"]).len() >= 5);
     assert!(report["calls"]["create network"]["ok"].as_u64() > Some(5));
     assert!(report["calls"]["create endpoint"]["ok"].as_u64() > Some(50));

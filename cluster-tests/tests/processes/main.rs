@@ -44,6 +44,7 @@ mod released;
 mod restore;
 mod rollback;
 mod secret;
+mod secret_allocator;
 mod secret_files;
 mod settings;
 mod tables;

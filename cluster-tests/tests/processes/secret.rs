@@ -9,7 +9,7 @@ use weft::store::{NodeIdentity, Store};
 
 use crate::{WEFT, tables::succeed};
 
-pub(crate) const OLD: &str = "fbff3e1c9a47d2e05b86c3f1709ad4e82c6b15a3de08f47b9261c5ea3d70b8f4";
+pub(crate) const OLD: &str = cluster_tests::cluster::SECRET;
 pub(crate) const NEW: &str = "5d19c7e3a80b46f2d97e1c53b8a4602fe7d3914ac05b8e6f27a1d9c4e0836b75";
 /// All nodes have the same seeds before any of them runs. Each cluster has loopback addresses of its own.
 const PORT: u16 = 19_338;
@@ -393,7 +393,7 @@ async fn previous_release_refuses_a_secret_and_ignores_the_built_in_network() ->
 }
 
 /// Returns stopped nodes with one secret, and all of them as seeds.
-fn replicas(count: usize) -> anyhow::Result<Cluster> {
+pub(crate) fn replicas(count: usize) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let mut seeds = Vec::new();
     for _ in 0..count {
@@ -410,7 +410,7 @@ fn replicas(count: usize) -> anyhow::Result<Cluster> {
 }
 
 /// Waits until all running nodes see each other, and have this number of entries.
-async fn until_entries(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
+pub(crate) async fn until_entries(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
     let running = cluster.running();
     cluster
         .until_on(&running, "the nodes have all entries", async |node| {
@@ -424,7 +424,7 @@ async fn until_entries(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
         .await
 }
 
-async fn until_fault(node: &Node, text: &str) -> anyhow::Result<()> {
+pub(crate) async fn until_fault(node: &Node, text: &str) -> anyhow::Result<()> {
     until(&format!("{} reports a fault", node.name()), async || {
         let status = node.client().status().await?;
         let faults = [status.problems, status.warnings].concat();

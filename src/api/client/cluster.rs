@@ -7,17 +7,31 @@ use hyper::Method;
 use super::{Client, ClientError, NO_BODY, uri::with_wait};
 use crate::http::{
     authority::{Authority, RotateAuthority},
-    cluster::{ClusterBackup, Freshness, Voters},
+    cluster::{ClusterBackup, Freshness, StartAllocator, StartedAllocator, Voters},
     pools::{PoolInUse, SetPools},
 };
 
 /// Maximum time for the daemon to finish a CA rotation, including the election of a leader.
 const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// Time for the search for seeds, for a concurrent start, and for the leader.
+const START_MAX: Duration = Duration::from_secs(45);
+
 impl Client {
     /// Requests the voters, with the reason for each role.
     pub async fn voters(&self) -> Result<Voters, ClientError> {
         self.get("/v1/cluster/voters").await
+    }
+
+    /// Starts the allocator in a cluster with a secret, unless it has one.
+    #[doc(hidden)]
+    pub async fn start_allocator(
+        &self,
+        request: &StartAllocator,
+    ) -> Result<StartedAllocator, ClientError> {
+        self.with_longer_deadline(START_MAX)
+            .send(Method::POST, "/v1/cluster/allocator", Some(request))
+            .await
     }
 
     /// Requests the state of the cluster, for `weft cluster restore`.

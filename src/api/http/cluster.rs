@@ -1,4 +1,4 @@
-//! `/v1/cluster`: Raft voters, linearizable reads, and backups.
+//! `/v1/cluster`: the start of the allocator, Raft voters, linearizable reads, and backups.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,12 +6,21 @@ use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_controller::{
-    self as controller, Controller, VoterReason, VoterReport, VotersReport, VotersWait,
+    self as controller, AllocatorSettings, AllocatorStartError, Controller, VoterReason,
+    VoterReport, VotersReport, VotersWait,
 };
-use weft_core::model::{Name, NodeId};
+use weft_core::{
+    ipam::DefaultPools,
+    model::{Name, NodeId},
+};
 
 use super::{
-    blob::Blob, error::Failure, extract::QueryString, route_table::Routes, routes::limit,
+    blob::Blob,
+    error::{Code, Failure},
+    extract::{Body, QueryString},
+    pools::{DefaultPool, to_default_pools},
+    route_table::Routes,
+    routes::limit,
     types::WaitQuery,
 };
 
@@ -35,7 +44,7 @@ pub struct Voters {
     pub nodes: Vec<Voter>,
 }
 
-/// `GET /v1/cluster/backup`: the state of the cluster. It contains the CA's private key.
+/// `GET /v1/cluster/backup`: the state of the cluster. With join tokens, it contains the CA's private key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterBackup {
     /// Number of members.
@@ -44,6 +53,29 @@ pub struct ClusterBackup {
     pub networks: usize,
     /// The content of the file for `weft cluster restore`.
     pub file: Blob,
+}
+
+/// `POST /v1/cluster/allocator`: starts the allocator in a cluster with a secret, unless it has one, and waits for a leader.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+#[doc(hidden)]
+pub struct StartAllocator {
+    /// Whether to start although a seed or a member with a data directory does not answer.
+    pub force: bool,
+    /// Whether overlay networks are encrypted by default.
+    pub encrypted: bool,
+    /// The default address pools.
+    pub pools: Vec<DefaultPool>,
+}
+
+/// The cluster has an allocator with a leader.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+#[doc(hidden)]
+pub struct StartedAllocator {
+    /// Whether this request has started it.
+    pub started: bool,
 }
 
 /// A condition, and the node that it concerns.
@@ -162,9 +194,39 @@ pub struct Voter {
 
 pub(super) fn routes() -> Routes {
     Routes::default()
+        .post("/cluster/allocator", start_allocator, "Start allocator")
         .get("/cluster/voters", voters, "Get voters")
         .post("/cluster/confirm", confirm, "Confirm cluster state")
         .get("/cluster/backup", backup, "Get backup")
+}
+
+pub(super) async fn start_allocator(
+    State(controller): State<Controller>,
+    Body(requested): Body<StartAllocator>,
+) -> Result<Json<StartedAllocator>, Failure> {
+    let pools = (!requested.pools.is_empty()).then(|| to_default_pools(&requested.pools));
+    if let Some(Err(error)) = pools.as_ref().map(DefaultPools::check) {
+        return Err(Failure::new(Code::Invalid, error.to_string()));
+    }
+    let settings = AllocatorSettings {
+        pools,
+        is_encrypted: requested.encrypted,
+    };
+    let started = controller
+        .allocator_start
+        .start(settings, requested.force)
+        .await;
+    let started = started.map_err(|error| {
+        let code = match error {
+            AllocatorStartError::Controller(error) => return error.into(),
+            AllocatorStartError::NoDisk => Code::Invalid,
+            AllocatorStartError::Unanswered(_) => Code::NotReady,
+            AllocatorStartError::OtherSettings => Code::Founded,
+            AllocatorStartError::NoLeader => Code::NoLeader,
+        };
+        Failure::new(code, error.to_string())
+    })?;
+    Ok(Json(StartedAllocator { started }))
 }
 
 async fn backup(State(controller): State<Controller>) -> Result<Json<ClusterBackup>, Failure> {

@@ -53,11 +53,13 @@ pub(super) async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure
     if !status.ready {
         return Err(Failure::new(Code::NotReady, "the node is starting"));
     }
-    if status.lacks_leader() {
-        return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
-    }
-    if let Some(problem) = api.controller.check_leader().await? {
-        return Err(Failure::new(Code::NoLeader, problem));
+    if api.is_registered().await? {
+        if status.lacks_leader() {
+            return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
+        }
+        if let Some(problem) = api.controller.check_leader().await? {
+            return Err(Failure::new(Code::NoLeader, problem));
+        }
     }
     let disk = status.disk.full.then(|| "the disk is full".to_owned());
     let dataplane = status.dataplane.and_then(|dataplane| {

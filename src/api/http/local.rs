@@ -6,6 +6,7 @@ use weft_controller::Controller;
 use weft_transport::streams::Tls;
 
 use super::{
+    cluster::{self, StartAllocator},
     extract::Body,
     routes::{self, Api},
     types::{Failure, Leave, Status},
@@ -31,6 +32,16 @@ impl LocalApi {
 
     pub async fn metrics(self) -> Result<String, Failure> {
         Ok(routes::measure(State(self.0)).await?.0)
+    }
+
+    pub async fn start_allocator(&self, force: bool) -> Result<(), Failure> {
+        let request = StartAllocator {
+            force,
+            ..StartAllocator::default()
+        };
+        cluster::start_allocator(State(self.controller().clone()), Body(request))
+            .await
+            .map(drop)
     }
 
     pub async fn leave(self, force: bool) -> Result<(), Failure> {

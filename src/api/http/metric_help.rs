@@ -18,7 +18,7 @@ pub(super) const HELP: &[(&str, &str)] = &[
     ("members_away", "Members whose daemon is down while their endpoints answer."),
     ("path_info", "The kind of the path to a member: direct, tunnel, punched, relayed or missing; always 1."),
     ("stale_endpoints", "Endpoints of members without a daemon for which this node keeps routes and names."),
-    ("has_allocator", "0 in a cluster that was formed from a secret. It has no leader, and no metrics of Raft."),
+    ("has_allocator", "0 in a cluster with a secret until its allocator is started. It then has no leader, and no metrics of Raft."),
     ("has_leader", "1 if this node knows a leader."),
     ("leads", "1 if this node is the leader."),
     ("raft_term", "Current Raft term. Frequent changes mean frequent elections."),

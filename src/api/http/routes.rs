@@ -11,7 +11,7 @@ use axum::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-use weft_controller::{Controller, EndpointView};
+use weft_controller::{Controller, ControllerError, EndpointView};
 use weft_core::{
     model::{LimitError, driver_name},
     services::hosts::HOSTS_OPTION,
@@ -152,6 +152,10 @@ impl Api {
         let mut names = NameIndex::of(&[], network.as_slice());
         names.nodes.insert(view.node, context.own_name().clone());
         Ok(Json(views::endpoint(view, &names)))
+    }
+
+    pub(super) async fn is_registered(&self) -> Result<bool, ControllerError> {
+        Ok(self.controller.context.is_registered().await?)
     }
 
     pub(super) async fn show_status(&self) -> Result<Status, Failure> {
@@ -351,7 +355,8 @@ pub(super) async fn leave(
     let attempt = api.controller.trust.removal.begin_leave().await;
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
-    if !requested.force && others == 0 && status.has_allocator() {
+    let is_registered = api.is_registered().await?;
+    if !requested.force && others == 0 && is_registered {
         let message = match status.members.down {
             0 => {
                 "this is the last live member, so the cluster would no longer exist: to leave anyway, use --force"
@@ -364,7 +369,7 @@ pub(super) async fn leave(
     }
     // The release of the vote waits for a leader.
     let needs_release =
-        others > 0 && status.has_allocator() && (status.leader.is_some() || !requested.force);
+        others > 0 && is_registered && (status.leader.is_some() || !requested.force);
     if needs_release
         && let Err(needed) = api.controller.members.release_vote().await
         && !requested.force

@@ -30,6 +30,9 @@ pub(crate) struct ChaosArgs {
     /// without valid seeds, or replace the secret
     #[arg(long, conflicts_with = "compose")]
     pub(crate) secret: bool,
+    /// Form the cluster from a secret, and start its allocator. Without --scenario, --config, --program or a command, an odd seed does so too
+    #[arg(long, conflicts_with = "compose")]
+    pub(crate) allocator: bool,
     /// Put each of these nodes behind a NAT of its own, such as 3,4,5. Node 1 stays public; needs root on some kernels
     #[arg(
         long,

@@ -3,9 +3,30 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use weft_api::http::pools::DefaultPool;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
+    /// Start the allocator in a cluster with a secret, which then has a leader, networks and addresses
+    #[command(after_help = "\
+Run it once, on one member with a data directory. No node restarts. If the cluster has an allocator, the command waits for its \
+leader and changes nothing. It refuses while a seed or a member with a data directory does not answer, because that node may have an \
+allocator. The nodes of two allocators stay apart, and `weft status` reports them.
+
+Examples:
+  weft cluster start-allocator
+  weft cluster start-allocator --encrypted")]
+    StartAllocator {
+        /// Start although seeds or members do not answer
+        #[arg(long)]
+        force: bool,
+        /// Default address pool of the cluster and the prefix length of its subnets (repeatable). See `weft ipam pools`
+        #[arg(long, value_name = "base=PREFIX,size=LENGTH[,space=local]")]
+        default_address_pool: Vec<DefaultPool>,
+        /// Encrypt all overlay networks, except those that are created with -o encrypted=false
+        #[arg(long)]
+        encrypted: bool,
+    },
     /// List the voters, the reason for each node's role, and pending changes
     #[command(
         visible_alias = "ls",
@@ -42,8 +63,8 @@ Examples:
     },
     /// Write the state of the cluster to a file, while the daemon runs
     #[command(after_help = "\
-Run it on a voter, or on either host of a cluster of two. The file has the networks, members, leases and keys, and the private key \
-of the CA: store it as a secret. Make a new backup after `weft cluster rotate-ca`.
+Run it on a voter, or on either host of a cluster of two. The file has the networks, members and leases. With join tokens it also has the \
+keys and the private key of the CA: store it as a secret. Make a new backup after `weft cluster rotate-ca`.
 
 Examples:
   weft cluster backup /root/weft.backup")]

@@ -48,8 +48,15 @@ pub(super) async fn run(client: &Client, output: Output, file: &Path) -> Result<
         members,
         networks,
     };
+    let keys = match Backup::decode(&backup.file.0) {
+        Ok(Backup {
+            secret_cluster: Some(_),
+            ..
+        }) => "it contains no keys: keep the secret of the cluster too",
+        Ok(_) | Err(_) => "it contains the private key of the CA: store it as a secret",
+    };
     output.answer(&written, |_| {
-        format!("wrote {shown}; members: {members}, networks: {networks}\nit contains the private key of the CA: store it as a secret")
+        format!("wrote {shown}; members: {members}, networks: {networks}\n{keys}")
     })?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `weft cluster`: voters, certificate authority, backups, and recovery from permanent loss of quorum.
+//! `weft cluster`: the allocator, voters, certificate authority, backups, and recovery from permanent loss of quorum.
 
 mod authority;
 mod backup;
@@ -7,7 +7,7 @@ mod voters;
 
 pub(super) use voters::waits;
 
-use weft_api::client::Client;
+use weft_api::{client::Client, http::cluster::StartAllocator};
 
 use super::{args::ClusterCommand, error::CliError, output::Output};
 
@@ -17,6 +17,17 @@ pub(super) async fn run(
     command: ClusterCommand,
 ) -> Result<(), CliError> {
     match command {
+        ClusterCommand::StartAllocator {
+            force,
+            default_address_pool,
+            encrypted,
+        } => {
+            let mut request = StartAllocator::default();
+            request.force = force;
+            request.encrypted = encrypted;
+            request.pools = default_address_pool;
+            start_allocator(client, output, &request).await
+        }
         ClusterCommand::Voters => voters::run(client, output).await,
         ClusterCommand::Authority => authority::show(client, output).await,
         ClusterCommand::RotateCa { now } => authority::rotate(client, output, now).await,
@@ -26,4 +37,21 @@ pub(super) async fn run(
         }
         ClusterCommand::Recover(recovery) => recover::run(recovery, output).await,
     }
+}
+
+async fn start_allocator(
+    client: &Client,
+    output: Output,
+    request: &StartAllocator,
+) -> Result<(), CliError> {
+    let answer = client.start_allocator(request).await?;
+    output.answer(&answer, |answer| {
+        if answer.started {
+            "the allocator has started on this node; `weft network create app` creates a network"
+        } else {
+            "the cluster has an allocator already"
+        }
+        .to_owned()
+    })?;
+    Ok(())
 }

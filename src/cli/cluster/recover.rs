@@ -45,6 +45,8 @@ struct RecoveryReport {
     needed: bool,
     /// Whether the recovery was performed.
     done: bool,
+    #[serde(skip)]
+    has_tokens: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -100,9 +102,18 @@ pub(super) async fn restore(
     if args.yes {
         // The identity is written last, so an interrupted restore can be repeated.
         store.clear()?;
+        let founding = found.state().founding();
         recovery::recover(found, &store, &keep, Hlc::default()).map_err(refused)?;
         store.set_members(&codec::encode(&members))?;
-        store.set_identity(&identity)?;
+        match founding {
+            Some(id) if store.founding().adopt(id) => store.set_identity_with_secret(&identity)?,
+            Some(_) => {
+                return Err(
+                    anyhow::anyhow!("the data directory has another allocator: empty it").into(),
+                );
+            }
+            None => store.set_identity(&identity)?,
+        }
     }
     let age = show_duration(age);
     output.answer(&answer, |answer| {
@@ -199,6 +210,7 @@ fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> RecoveryRe
         kept: of(true),
         needed: !found.is_done(),
         done: false,
+        has_tokens: state.founding().is_none(),
     }
 }
 
@@ -218,8 +230,13 @@ fn show(recovered: &RecoveryReport) -> String {
         );
     }
     if recovered.done {
+        let next = if recovered.has_tokens {
+            "start it with `weft up`; other nodes become voters automatically, and `weft token` shows the new join token"
+        } else {
+            "start it with `weft up` and the secret; other nodes become voters automatically"
+        };
         return format!(
-            "{name} ({node}) is now the only voter; {has}\nremoved from the cluster: {}\n{}\nstart it with `weft up`; other nodes become voters automatically, and `weft token` shows the new join token",
+            "{name} ({node}) is now the only voter; {has}\nremoved from the cluster: {}\n{}\n{next}",
             names(&recovered.removed),
             show_kept_voters(&recovered.kept)
         );

@@ -149,6 +149,16 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
             drop(log);
             return Err(anyhow::anyhow!("cannot restart the daemon: {}", reexec::reexec()).into());
         }
+        if matches!(ended, Ok(ExitReason::Removed)) && is_ephemeral {
+            let stopped = daemon.stop(ExitReason::Removed).await;
+            if secret.as_ref().map(SecretStart::renew_id).transpose()? == Some(true) {
+                tracing::warn!(
+                    "this node was removed from the cluster, joining again with a new id"
+                );
+                continue;
+            }
+            return Ok(stopped?);
+        }
         notify.stopping();
         return Ok(daemon.stop(ended?).await?);
     }

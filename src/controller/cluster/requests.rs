@@ -52,6 +52,8 @@ pub(crate) enum MemberRequest {
     Ports(PortQuery),
     /// Asks whether the member has an endpoint or a container in a network. The answer is a `bool`. Release 0.3.0 rejects it.
     NetworkUse(NetworkId),
+    /// Asks whether the sender may start an allocator, in a cluster with a shared secret. The answer is a `bool`.
+    StartAllocator,
 }
 
 /// Answer to [`MemberRequest::Ring`] and [`MemberRequest::Authorities`]. Only voters have this data, and they

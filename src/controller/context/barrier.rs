@@ -196,7 +196,7 @@ impl Context {
     /// Asks the leader for the committed position, and waits at most `limit` until this node has applied it. Later reads are at
     /// least as fresh.
     pub async fn confirm(&self, limit: Duration) -> Result<Freshness, ControllerError> {
-        self.require_allocator()?;
+        self.require_allocator().await?;
         let (raft, handle) = (&self.raft, &self.handle);
         let confirmed = raft.confirmed().await;
         let agreed = confirmed.map(|confirmed| confirmed.last_entry_seq);

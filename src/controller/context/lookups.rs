@@ -160,11 +160,17 @@ impl Context {
         }))
     }
 
-    /// Returns the names under which the members were admitted. Without an allocator, these are the names of the live nodes.
+    /// Returns the names of the admitted members. With a shared secret, these are the registered and the live nodes.
     pub(crate) async fn admitted_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
-        if !self.has_allocator() {
-            return self.node_names().await;
+        let mut names = self.registered_names().await?;
+        if !self.has_tokens() {
+            names.extend(self.node_names().await?);
         }
+        Ok(names)
+    }
+
+    /// Returns the members in the state of the allocator.
+    pub(crate) async fn registered_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
         let rows = self.handle.rows(MEMBERS).await?.into_iter();
         Ok(rows.map(|row| (row.key, row.record.name)).collect())
     }

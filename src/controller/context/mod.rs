@@ -28,11 +28,12 @@ use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
 };
-use tokio_util::task::TaskTracker;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_core::{
     allocator::{Action, ActionResult, AllocatorError},
     diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
+    wire::founding::Founding,
 };
 use weft_dataplane::Dataplane;
 use weft_raft::{ProposeError, Raft};
@@ -63,7 +64,11 @@ pub struct Context {
     node: NodeId,
     name: Name,
     cluster: ClusterId,
-    has_shared_secret: bool,
+    /// `None` in a cluster with tokens.
+    founding: Option<Founding>,
+    needs_registration: watch::Sender<bool>,
+    /// Cancelled when this node starts the allocator.
+    started_allocator: CancellationToken,
     clock: Clock,
     handle: Handle,
     raft: Raft,
@@ -91,7 +96,14 @@ impl Context {
             node: parts.node,
             name: parts.name.clone(),
             cluster: parts.cluster,
-            has_shared_secret: parts.tls.has_shared_secret(),
+            founding: parts
+                .tls
+                .allocator_guard()
+                .map(|guard| guard.founding().clone()),
+            needs_registration: watch::Sender::new(
+                !parts.tls.has_shared_secret() || !parts.node.is_ephemeral(),
+            ),
+            started_allocator: CancellationToken::new(),
             clock: parts.clock,
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
@@ -285,8 +297,11 @@ impl Context {
 
 /// Proposes an action to the Raft leader.
 pub(super) async fn propose(raft: &Raft, action: Action) -> Result<ActionResult, ControllerError> {
-    let proposed = raft.propose(action).await;
-    proposed.map_err(|error| match error {
+    raft.propose(action).await.map_err(proposal_error)
+}
+
+pub(super) fn proposal_error(error: ProposeError) -> ControllerError {
+    match error {
         ProposeError::NoLeader => ControllerError::NoLeader,
         late @ ProposeError::Timeout => ControllerError::Timeout(late),
         ProposeError::Stopped => ControllerError::Stopped,
@@ -299,7 +314,7 @@ pub(super) async fn propose(raft: &Raft, action: Action) -> Result<ActionResult,
             ControllerError::NoSuchNetwork(id.to_string())
         }
         ProposeError::Refused(other) => ControllerError::Refused(other),
-    })
+    }
 }
 
 /// Waits for a task, and returns the result that it has sent.

@@ -43,7 +43,7 @@ impl Context {
         wanted: &str,
         without_list: WithoutList,
     ) -> Result<NetworkRecord, ControllerError> {
-        self.check_has_networks(wanted)?;
+        self.check_has_networks(wanted).await?;
         let deadline = Instant::now() + WAIT_MAX;
         let mut is_complete = false;
         loop {
@@ -69,7 +69,7 @@ impl Context {
     }
 
     async fn has_network_list(&self) -> Result<bool, Stopped> {
-        Ok(!self.has_allocator() || self.handle.cluster_log_position().await? > 0)
+        Ok(!self.finds_allocator().await? || self.handle.cluster_log_position().await? > 0)
     }
 
     /// Waits until this node has the list of networks, and fails after the time limit.

@@ -166,9 +166,9 @@ impl DiagnosisClient {
             .collect();
         let taken: BTreeSet<Name> = all.values().map(|member| member.name.clone()).collect();
         for listed in self.members.list().await? {
-            // A node that is cut off may not have the list of admitted members. Without an allocator, a member with a disk should
+            // A node that is cut off may not have the list of admitted members. With a shared secret, a member with a disk should
             // return, unless another one has taken its name.
-            let is_missing = !self.context.has_allocator()
+            let is_missing = !self.context.has_tokens()
                 && listed.member.state == MemberStatus::Down
                 && !listed.member.node.is_ephemeral()
                 && listed

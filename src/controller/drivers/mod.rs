@@ -5,7 +5,7 @@ mod tunnel_guard;
 mod underlays;
 pub(super) mod warnings;
 
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use weft_core::model::{Name, NetworkRecord};
@@ -26,6 +26,8 @@ pub struct DriverReports {
     context: Context,
     handle: Handle,
     registry: Arc<Registry>,
+    /// The interval at which keys are rotated.
+    key_lifetime: Duration,
     /// The plugins in use, each with the reason if it does not work.
     plugin_faults: watch::Sender<BTreeMap<Name, Option<String>>>,
     plugin_reporter: Arc<FaultReporter>,
@@ -40,6 +42,7 @@ impl DriverReports {
             context: context.clone(),
             handle: parts.handle.clone(),
             registry: parts.registry.clone(),
+            key_lifetime: parts.lifetimes.datagram_key,
             plugin_faults: watch::Sender::default(),
             plugin_reporter: context.faults().reporter(),
             guard_reporter: context.faults().reporter(),

@@ -1,6 +1,6 @@
 //! Publishes the tunnel endpoint, the MTU and the keys of this node's overlay driver. The drivers of other nodes follow these tables.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use rand::RngExt;
 use tokio::sync::watch;
@@ -10,7 +10,7 @@ use weft_core::{
     tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
 };
 use weft_driver::{Encryption, Overlay};
-use weft_transport::{PutError, RowEvent, Stopped};
+use weft_transport::{PutError, RowEvent, Stopped, clock};
 
 use super::DriverReports;
 use crate::context::{entropy, pending_removals::FIRST_RETRY};
@@ -53,8 +53,21 @@ impl DriverReports {
         tokio::try_join!(publish, self.rotate_keys(encryption)).map(drop)
     }
 
-    /// Rotates the key of this node whenever the cluster rotates its keys.
+    /// Rotates the key of this node whenever the cluster rotates its keys. With a shared secret it never does, so a timer replaces that.
     async fn rotate_keys(&self, encryption: &Encryption) -> Result<Infallible, Stopped> {
+        while !self.context.has_tokens() {
+            // By the wall clock, so that restarts do not postpone it. The id spreads the nodes over the interval.
+            let interval = self.key_lifetime.as_millis().max(1);
+            let elapsed =
+                (u128::from(clock::wall().0) + u128::from(self.context.node().0)) % interval;
+            tokio::time::sleep(Duration::from_millis(
+                u64::try_from(interval - elapsed).unwrap_or(u64::MAX),
+            ))
+            .await;
+            encryption
+                .rotate(WireguardSecret::random(&mut entropy()))
+                .await;
+        }
         let mut watcher = self.handle.watch_table(KEYS);
         while watcher.next().await? != RowEvent::Synced {}
         loop {

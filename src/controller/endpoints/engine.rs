@@ -231,6 +231,7 @@ impl EngineEndpoints {
         is_fixed: bool,
     ) -> Result<Prefix, ControllerError> {
         let network = self.ready_by_id(network).await?;
+        self.context.until_registered().await?;
         if let Some(address) = wanted {
             self.free_if_abandoned(&network, address).await?;
         }
@@ -476,6 +477,7 @@ impl EngineEndpoints {
         requested: EngineEndpoint,
     ) -> Result<EndpointView, ControllerError> {
         let network = self.ready_by_id(network).await?;
+        self.context.until_registered().await?;
         let this = self.clone();
         self.context
             .run_to_completion(async move { this.create_now(&network, requested).await })

@@ -136,6 +136,7 @@ impl Endpoints {
         request: EndpointRequest,
     ) -> Result<EndpointView, ControllerError> {
         let network = self.context.ready_network(network).await?;
+        self.context.until_registered().await?;
         // The plugins of container runtimes choose the id.
         if request.id.is_some() {
             self.make_room_for(&network, &request).await?;

@@ -17,7 +17,7 @@ const REMOVED_MAX: usize = 4_096;
 #[derive(Default)]
 pub(super) struct FormerRecords {
     admitted: BTreeMap<NodeId, Name>,
-    /// Oldest first. These names are stored on disk. Without an allocator, they are those of the members that are down or have left.
+    /// Oldest first. These names are stored on disk. With a shared secret, they are those of the members that are down or have left.
     removed: Vec<(NodeId, Name)>,
     /// The members that have had labels since the start of this node.
     labelled: BTreeSet<NodeId>,
@@ -51,7 +51,7 @@ impl MemberDirectory {
 
     /// Updates the records until the node stops.
     pub(crate) async fn follow_former_records(self) -> Result<(), Stopped> {
-        if !self.context.has_allocator() {
+        if !self.context.has_tokens() {
             return self
                 .follow_names(self.handle.watch_table(NODES), |record| record.name)
                 .await;
@@ -83,7 +83,7 @@ impl MemberDirectory {
             };
             if let RowEvent::Removed { key, .. } = event {
                 self.former.send_modify(|former| former.remove(key));
-                if self.context.has_allocator() {
+                if self.context.has_tokens() {
                     self.store_former_names().await;
                 }
             } else {
@@ -94,6 +94,23 @@ impl MemberDirectory {
                 self.former
                     .send_modify(|former| former.admitted.extend(names));
             }
+        }
+    }
+
+    /// Keeps the members that are registered with the allocator in the member list, however long they are down. They have addresses.
+    pub(crate) async fn keep_registered_listed(self) -> Result<(), Stopped> {
+        let mut watcher = self.handle.watch_table(MEMBERS);
+        let mut kept = BTreeSet::new();
+        loop {
+            let event = watcher.next().await?;
+            let removed = match &event {
+                RowEvent::Snapshot(_) => Vec::from_iter(std::mem::take(&mut kept)),
+                RowEvent::Removed { key, .. } => Vec::from_iter(kept.take(key)),
+                RowEvent::Put { .. } | RowEvent::Synced => Vec::new(),
+            };
+            let added = Vec::from_iter(event.into_rows().into_iter().map(|row| row.key));
+            kept.extend(&added);
+            self.handle.keep_listed(removed, added).await?;
         }
     }
 

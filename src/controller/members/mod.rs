@@ -96,7 +96,7 @@ impl MemberDirectory {
             let is_starting = readiness.is_starting(NetworkId::CLUSTER).await?;
             let (members, revision) = self.list_at().await?;
             // Without an admission, a new node knows no member before its first sync.
-            if !is_starting || (self.context.has_allocator() && !members.iter().any(lacks_record)) {
+            if !is_starting || (self.context.has_tokens() && !members.iter().any(lacks_record)) {
                 return Ok((members, revision));
             }
             tokio::time::sleep(CHECK_EVERY).await;

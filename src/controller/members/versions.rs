@@ -114,10 +114,15 @@ impl MemberDirectory {
             // Use the admitted members: a leader that has just started has not discovered the others yet.
             let raft = &self.raft;
             let all: Vec<NodeId> = raft.read(|state| state.members().keys().copied().collect());
-            raft.set_members(&alive, &all, &zones);
+            // With a shared secret, a member without a disk never receives the Raft log.
+            let may_vote = |node: &&NodeId| self.context.has_tokens() || !node.is_ephemeral();
+            let candidates: Vec<NodeId> = all.iter().filter(may_vote).copied().collect();
+            raft.set_members(&alive, &candidates, &zones);
             // A voter that is down may return with the program that it had before.
             versions.extend(&published);
-            versions.retain(|node, _| all.binary_search(node).is_ok());
+            // A node that starts the allocator votes before it is a member.
+            versions
+                .retain(|node, _| *node == self.context.node() || all.binary_search(node).is_ok());
             for voter in raft.status().voters {
                 versions.entry(voter).or_insert(OLDEST_ACTIONS);
             }

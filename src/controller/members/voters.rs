@@ -38,7 +38,7 @@ impl MemberDirectory {
 
     /// Asks the leader for the voters and the reasons of their selection. Adds the known node names.
     pub async fn voters(&self) -> Result<(VotersReport, BTreeMap<NodeId, Name>), ControllerError> {
-        self.context.require_allocator()?;
+        self.context.require_allocator().await?;
         let report = self.raft.voters().await;
         let mut names = self.context.admitted_names().await?;
         names.extend(self.context.node_names().await?);

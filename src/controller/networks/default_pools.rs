@@ -35,7 +35,7 @@ impl Networks {
         let networks = self.context.network_list().await?;
         let subnets = networks.iter().flat_map(|network| &network.subnets);
         let subnets: Vec<Prefix> = subnets.map(|subnet| subnet.prefix).collect();
-        let site = site_of(self.context.cluster());
+        let site = site_of(self.context.state_id());
         let of_space = |space| [false, true].map(|v6| (space, configured.of(space, v6, site)));
         let mut views = Vec::new();
         for (space, (pools, configured)) in AddressSpaceName::ALL.into_iter().flat_map(of_space) {
@@ -64,7 +64,7 @@ impl Networks {
         avoided: &[Prefix],
     ) -> Result<Option<Prefix>, ControllerError> {
         let configured = self.handle.record(POOLS, ()).await?.unwrap_or_default();
-        let site = site_of(self.context.cluster());
+        let site = site_of(self.context.state_id());
         let (pools, _) = configured.of(AddressSpaceName::Global, family == Family::V6, site);
         let networks = self.context.network_list().await?;
         let subnets = networks.iter().flat_map(|network| &network.subnets);
@@ -82,7 +82,7 @@ impl Networks {
     /// Replaces the default pools of the cluster. An address space and family without an entry in `pools` uses the built-in pools
     /// again. Existing networks keep their subnets.
     pub async fn set_default_pools(&self, pools: DefaultPools) -> Result<(), ControllerError> {
-        self.context.require_allocator()?;
+        self.context.require_allocator().await?;
         pools.check_ranges()?;
         propose(&self.raft, Action::SetPools(pools)).await.map(drop)
     }

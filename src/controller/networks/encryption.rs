@@ -33,9 +33,23 @@ impl Networks {
         if request.driver.as_str() != OVERLAY || request.options.contains_key(ENCRYPTED_OPTION) {
             return Ok(());
         }
-        // In the cluster log, the default precedes the admission of every node that joins.
         let handle = &self.handle;
-        let mut revision = handle.revision();
+        if self.context.has_tokens() {
+            self.until_admitted().await?;
+        } else {
+            self.context.until_confirmed(DEFAULT_WITHIN).await?;
+        }
+        if handle.record(ENCRYPTION, ()).await?.is_some()
+            || expects_tunnels(&self.context, handle).await?
+        {
+            set_encrypted(&mut request.options);
+        }
+        Ok(())
+    }
+
+    /// In the cluster log, the default precedes the admission of every node that joins.
+    async fn until_admitted(&self) -> Result<(), ControllerError> {
+        let mut revision = self.handle.revision();
         let admitted = async {
             while !self
                 .context
@@ -48,13 +62,7 @@ impl Networks {
             Ok::<(), ControllerError>(())
         };
         let admitted = tokio::time::timeout(DEFAULT_WITHIN, admitted).await;
-        admitted.map_err(|_elapsed| ControllerError::NoLeader)??;
-        if handle.record(ENCRYPTION, ()).await?.is_some()
-            || expects_tunnels(&self.context, handle).await?
-        {
-            set_encrypted(&mut request.options);
-        }
-        Ok(())
+        admitted.map_err(|_elapsed| ControllerError::NoLeader)?
     }
 
     /// Turns on the encryption of an existing network. It uses an older action than other updates, because release 0.2.0 follows

@@ -131,7 +131,7 @@ impl Networks {
     /// Checks the parts of a request that need no leader.
     #[doc(hidden)]
     pub async fn check(&self, request: &CreateNetwork) -> Result<(), ControllerError> {
-        self.context.require_allocator()?;
+        self.context.require_allocator().await?;
         // The prefix 0.0.0.0/20 requests any subnet of that size.
         let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
         let mut named = named.filter(|prefix| !prefix.0.addr().is_unspecified());
@@ -154,7 +154,7 @@ impl Networks {
 
     /// Creates a network through the leader, and waits briefly until this node can use it.
     pub async fn create(&self, request: CreateNetwork) -> Result<NetworkRecord, ControllerError> {
-        self.context.require_allocator()?;
+        self.context.require_allocator().await?;
         let this = self.clone();
         let created = async move { this.create_now(request).await };
         self.context.run_in_task(Box::pin(created)).await?

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 use weft_core::{
     allocator::Allocator,
     membership::MemberUpdate,
-    model::{Name, NodeId, UnixMillis},
+    model::{ClusterId, Name, NodeId, UnixMillis},
     policy::any_active,
     wire::codec,
 };
@@ -20,6 +20,8 @@ use crate::ControllerError;
 const MAGIC: &[u8] = b"weft backup 1\n";
 /// The same if a network has a policy, which earlier releases would restore as an open network.
 const MAGIC_WITH_POLICY: &[u8] = b"weft backup 2\n";
+/// The same for a cluster with a shared secret. It contains no keys, and the id of the cluster follows the header.
+const MAGIC_WITH_SECRET: &[u8] = b"weft backup 3\n";
 
 /// The state of a cluster, as one of its nodes had it.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ const MAGIC_WITH_POLICY: &[u8] = b"weft backup 2\n";
 pub struct Backup {
     pub header: BackupHeader,
     pub raft: RaftBackup,
+    /// The id of a cluster with a shared secret. Its state has the founding id instead.
+    pub secret_cluster: Option<ClusterId>,
 }
 
 /// The origin of a backup.
@@ -44,11 +48,16 @@ impl Backup {
     /// endian, the header with the position in the Raft log, and the allocator's snapshot.
     pub fn encode(&self) -> Vec<u8> {
         let (meta, snapshot) = self.raft.encode();
-        let header = codec::encode(&(&self.header, meta));
+        let mut header = codec::encode(&(&self.header, meta));
+        header.extend(self.secret_cluster.iter().flat_map(codec::encode));
         let length = u32::try_from(header.len()).unwrap_or(u32::MAX);
         let rest = [&length.to_be_bytes(), &header[..], &snapshot].concat();
         let has_policy = any_active(self.raft.state().networks().values());
-        let magic = if has_policy { MAGIC_WITH_POLICY } else { MAGIC };
+        let magic = match self.secret_cluster {
+            Some(_) => MAGIC_WITH_SECRET,
+            None if has_policy => MAGIC_WITH_POLICY,
+            None => MAGIC,
+        };
         [magic, &digest(&rest), &rest].concat()
     }
 
@@ -57,25 +66,34 @@ impl Backup {
         let unknown =
             "it is no backup of this version of weft, or a transfer as text has changed it";
         let damaged = "it is incomplete or damaged";
-        let rest = bytes.strip_prefix(MAGIC);
-        let rest = rest
-            .or(bytes.strip_prefix(MAGIC_WITH_POLICY))
+        let mut magics = [MAGIC, MAGIC_WITH_POLICY, MAGIC_WITH_SECRET].into_iter();
+        let rest = magics
+            .find_map(|magic| bytes.strip_prefix(magic))
             .context(unknown)?;
         let (sum, rest) = rest.split_first_chunk().context(damaged)?;
         ensure!(*sum == digest(rest), damaged);
         let (length, rest) = rest.split_first_chunk().context(damaged)?;
         let length = usize::try_from(u32::from_be_bytes(*length))?;
         let (header, snapshot) = rest.split_at_checked(length).context(damaged)?;
-        let (header, meta): (BackupHeader, Vec<u8>) = codec::decode(header)?;
+        let ((header, meta), secret_cluster): ((BackupHeader, Vec<u8>), _) =
+            if bytes.starts_with(MAGIC_WITH_SECRET) {
+                codec::decode(header).map(|(both, cluster)| (both, Some(cluster)))?
+            } else {
+                (codec::decode(header)?, None)
+            };
         let raft = RaftBackup::decode(&meta, snapshot)?;
-        Ok(Self { header, raft })
+        Ok(Self {
+            header,
+            raft,
+            secret_cluster,
+        })
     }
 }
 
 impl Restores {
     /// Returns the state of the cluster with all committed changes.
     pub async fn backup(&self) -> Result<Backup, ControllerError> {
-        self.context.require_allocator()?;
+        self.context.require_allocator().await?;
         let confirmed = self
             .raft
             .confirmed()
@@ -96,7 +114,12 @@ impl Restores {
                 members: self.handle.member_states().await?,
             };
             let raft = self.raft.backup();
-            return Ok(Backup { header, raft });
+            let secret_cluster = (!self.context.has_tokens()).then(|| self.context.cluster());
+            return Ok(Backup {
+                header,
+                raft,
+                secret_cluster,
+            });
         }
         let leader = self.name_of(confirmed.leader).await;
         Err(ControllerError::Named {

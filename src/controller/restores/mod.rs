@@ -2,12 +2,19 @@
 //!
 //! Each node stores how far it has received the cluster log, and asks every new leader to compare its state with that. A leader
 //! with a rolled-back state stops deciding until it is recovered. After a recovery, each node reports what it knows.
+//!
+//! With a shared secret, a new node is one that the state lacks too, so its first report registers it.
 
 pub(super) mod backup;
 mod received;
+mod registration;
 mod report;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rand::seq::SliceRandom;
@@ -23,6 +30,7 @@ use weft_core::{
     tables::{CAPABILITIES, CLAIMS, LEADER},
 };
 use weft_raft::Raft;
+use weft_store::Store;
 use weft_transport::{
     Backoff, Handle, RowEvent, Stopped, clock,
     streams::{StreamError, Tls},
@@ -75,6 +83,8 @@ pub struct Restores {
     faults: Arc<FaultReporter>,
     /// The time up to which a member has received decisions that this leader lacks.
     lacks_until: watch::Sender<Option<Hlc>>,
+    /// Whether the registration removes a node that has the name of this one, and is down.
+    replaces: Arc<AtomicBool>,
 }
 
 /// Whether the stored endpoints may be published.
@@ -115,6 +125,7 @@ impl Restores {
             uncompared: watch::Sender::new(Some(received::loaded_log(&parts.raft))),
             faults: context.faults().reporter(),
             lacks_until: watch::Sender::default(),
+            replaces: Arc::default(),
         }
     }
 
@@ -192,6 +203,10 @@ impl Restores {
         );
         let (mut backoff, mut is_report_due) = (Backoff::new(RETRY), false);
         let (mut term, mut attempt) = (None, 0);
+        let mut needs_registration = self.context.needs_registration();
+        if let Err(error) = self.store.access(Store::store_founding).await {
+            tracing::warn!(%error, "cannot store the founding id; the next write stores it");
+        }
         loop {
             let compared = Box::pin(self.compare(attempt, &mut is_report_due)).await;
             attempt += 1;
@@ -204,9 +219,15 @@ impl Restores {
                 }
                 Err(error) => {
                     let error = self.context.with_names(error).await;
-                    let message = format!(
-                        "the cluster was recovered, and this node cannot report its state yet: {error}"
-                    );
+                    let message = if self.context.is_registered().await? {
+                        format!(
+                            "the cluster was recovered, and this node cannot report its state yet: {error}"
+                        )
+                    } else {
+                        format!(
+                            "this node cannot register with the allocator, so it gets no endpoints: {error}"
+                        )
+                    };
                     self.faults
                         .report([FaultCode::Restore.problem(FaultSubject::ThisNode, message)]);
                     false
@@ -220,6 +241,7 @@ impl Restores {
             loop {
                 tokio::select! {
                     () = &mut retry, if !is_settled => break,
+                    Ok(()) = needs_registration.changed() => break,
                     event = leaders.next() => if is_new_term(event?, &mut term, is_settled) { break },
                     event = claims.next() => if event?.into_rows().iter().any(|row| row.key == node) { break },
                 }
@@ -250,7 +272,9 @@ impl Restores {
             .record(CLAIMS, self.context.node())
             .await?
             .is_some();
-        *is_report_due |= is_claimed || result == Some(StateComparison::ReportDue);
+        let is_lacking =
+            result == Some(StateComparison::ReportDue) && self.wants_registration().await?;
+        *is_report_due |= is_claimed || is_lacking;
         if *is_report_due {
             self.progress.send_replace(ComparisonProgress::Reporting);
             self.report().await?;

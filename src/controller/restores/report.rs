@@ -7,13 +7,12 @@
 use std::net::IpAddr;
 
 use weft_core::{
-    allocator::{Action, AllocatorError},
+    allocator::Action,
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, NetworkRecord},
     tables::{CLAIMS, MEMBERS},
 };
 use weft_store::Store;
-use weft_transport::trust::{NodeKey, key_digest};
 
 use super::{CONFIRM_WITHIN, ComparisonProgress, Restores};
 use crate::{
@@ -34,9 +33,10 @@ impl Restores {
         let node = self.context.node();
         if self.handle.record(MEMBERS, node).await?.is_none() {
             self.addresses.distrust_leases().await;
-            self.repeat_admission().await?;
+            self.register().await?;
         }
-        if let Some(recovered) = self.handle.record(CLAIMS, node).await? {
+        let recovered = self.handle.record(CLAIMS, node).await?;
+        if let Some(recovered) = recovered {
             self.addresses.report_own_leases(recovered).await?;
         }
         self.until_fresh().await?;
@@ -60,11 +60,15 @@ impl Restores {
                 .await?;
         }
         self.attachments.sweep_now().await?;
-        tracing::info!("the cluster was recovered: reported this node's addresses to the leader");
+        if recovered.is_some() || self.context.has_tokens() {
+            tracing::info!(
+                "the cluster was recovered: reported this node's addresses to the leader"
+            );
+        }
         Ok(())
     }
 
-    async fn until_fresh(&self) -> Result<(), ControllerError> {
+    pub(super) async fn until_fresh(&self) -> Result<(), ControllerError> {
         let fresh = self.context.confirm(CONFIRM_WITHIN).await?;
         fresh
             .is_confirmed()
@@ -85,26 +89,6 @@ impl Restores {
         propose(&self.raft, Action::ReplaceOptions { id, was, options }).await?;
         tracing::info!(network = %network.name, "repeated the encryption or the policy of the network: the recovered state lacked it");
         Ok(())
-    }
-
-    /// Admits this node, which joined after the backup. Its certificate proves that.
-    async fn repeat_admission(&self) -> Result<(), ControllerError> {
-        let (node, name) = (self.context.node(), self.context.own_name().clone());
-        let key = NodeKey::from(self.trust.client.own_credentials().await?.key_der.clone());
-        let key = key.csr(node).and_then(|request| key_digest(&request));
-        let key =
-            key.map_err(|_damaged| ControllerError::Broken("cannot read the key of this node"))?;
-        match propose(&self.raft, Action::AdmitNode { node, name, key }).await {
-            Err(
-                error @ ControllerError::Refused(AllocatorError::NameTaken { node: other, .. }),
-            ) => Err(ControllerError::Named {
-                text: format!(
-                    "it is no member in the recovered state, and node {other} has its name: run `weft node rm {other}`, or `weft leave --force` on this host"
-                ),
-                error: Box::new(error),
-            }),
-            admitted => admitted.map(drop),
-        }
     }
 
     /// Withdraws the endpoint with an address that another node has, and returns it.

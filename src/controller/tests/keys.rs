@@ -52,6 +52,7 @@ impl Handler for Attacker {
             | MemberRequest::Effect(_)
             | MemberRequest::Ports(_)
             | MemberRequest::NetworkUse(_)
+            | MemberRequest::StartAllocator
             | MemberRequest::Diagnose(_)
             | MemberRequest::NetworkOptions(_)
             | MemberRequest::Bench(_)

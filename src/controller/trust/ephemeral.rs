@@ -35,6 +35,8 @@ use crate::{Dependencies, NodeRemoval, context::propose, is_removal_error};
 pub const EPHEMERAL_CAPABILITY: &str = "ephemeral-members";
 /// How long an ephemeral member is down before it is removed.
 const REMOVED_AFTER: Duration = Duration::from_secs(30);
+/// The same in a cluster with a shared secret, while the leader reaches fewer than half of the members. It may be the one that is cut off.
+const REMOVED_BY_MINORITY_AFTER: Duration = Duration::from_mins(10);
 /// Interval of the checks while the cluster has such members, and the time limit of a request.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Limit of the requests in one check. The others follow in later ones.
@@ -42,6 +44,7 @@ const REQUESTS_MAX: usize = 32;
 
 pub(crate) struct EphemeralMembers {
     node: NodeId,
+    has_tokens: bool,
     handle: Handle,
     raft: Raft,
     dialer: Dialer,
@@ -52,6 +55,7 @@ impl EphemeralMembers {
     pub(crate) fn new(parts: &Dependencies, removal: &NodeRemoval) -> Arc<Self> {
         Arc::new(Self {
             node: parts.node,
+            has_tokens: !parts.tls.has_shared_secret(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
             dialer: parts.dialer.clone(),
@@ -104,11 +108,15 @@ impl EphemeralMembers {
                     members.retain(|node, ()| node.is_ephemeral());
                     continue;
                 }
-                () = &mut tick, if self.node.is_ephemeral() || !members.is_empty() => {}
+                () = &mut tick, if (self.node.is_ephemeral() && self.has_tokens) || !members.is_empty() => {}
             }
             let mut is_in_charge = false;
             match self.raft.leader() {
-                None if self.node.is_ephemeral() => self.check_own_removal(turn).await?,
+                None if self.node.is_ephemeral()
+                    && (self.has_tokens || members.contains_key(&self.node)) =>
+                {
+                    self.check_own_removal(turn).await?;
+                }
                 None => {}
                 Some(leader) if self.is_capable(leader).await? => {
                     is_in_charge = leader == self.node;
@@ -142,16 +150,23 @@ impl EphemeralMembers {
         mut members: BTreeSet<NodeId>,
         down_since: &mut BTreeMap<NodeId, Instant>,
     ) -> Result<(), Stopped> {
-        for (alive, _) in self.handle.live_members().await? {
-            members.remove(&alive);
+        let live = self.handle.live_members().await?;
+        for (alive, _) in &live {
+            members.remove(alive);
         }
+        let is_minority = !self.has_tokens && live.len() < members.len();
+        let limit = if is_minority {
+            REMOVED_BY_MINORITY_AFTER
+        } else {
+            REMOVED_AFTER
+        };
         down_since.retain(|node, _| members.contains(node));
         members.retain(|node| {
             down_since
                 .entry(*node)
                 .or_insert_with(Instant::now)
                 .elapsed()
-                >= REMOVED_AFTER
+                >= limit
         });
         let removals = members.into_iter().take(REQUESTS_MAX).map(|node| async move {
             match propose(&self.raft, Action::RemoveMember { node }).await {

@@ -3,6 +3,7 @@
 //! The leader commits the removal. Every node reads it from the cluster log, and from then on drops the node's entries, streams and
 //! datagrams. Then the datagram keys are replaced and the old ones retired: with them, the removed node could send datagrams in
 //! another node's name. The join token is replaced too, unless the caller keeps it: the removed node knows it.
+//! With a shared secret, neither changes.
 
 use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
@@ -93,7 +94,8 @@ impl NodeRemoval {
         which: &str,
         keep_token: bool,
     ) -> Result<RemovedMember, ControllerError> {
-        self.context.require_tokens()?;
+        self.context.require_member_table().await?;
+        let keep_token = keep_token || !self.context.has_tokens();
         let this = self.clone();
         let which = which.to_owned();
         self.context
@@ -141,23 +143,47 @@ impl NodeRemoval {
         Ok(RemovedMember {
             node,
             name,
-            keys: self.keys.rotate_now(KeyRotationGoal::Replace).await?,
+            keys: self.replace_keys().await?,
             token_rotated: !keep_token,
         })
     }
 
+    /// With a shared secret, the keys stay: the node could derive the next ones too.
+    async fn replace_keys(&self) -> Result<KeyRotationReport, ControllerError> {
+        if self.context.has_tokens() {
+            return self.keys.rotate_now(KeyRotationGoal::Replace).await;
+        }
+        Ok(KeyRotationReport {
+            primary: self.keys.ring().await?.primary,
+            retired: false,
+            behind: Vec::new(),
+        })
+    }
+
     async fn find_member(&self, which: &str) -> Result<(NodeId, Option<Name>), ControllerError> {
-        let admitted = self.context.admitted_names().await?;
+        let registered = self.context.registered_names().await?;
+        let live = self.context.node_names().await?;
         let id: Option<NodeId> = which.parse().ok();
         // An interrupted removal can be repeated with the node's id. This replaces the token and the keys.
         if let Some(node) = id.filter(|node| self.is_removed(*node)) {
             return Ok((node, None));
         }
-        let mut found = admitted.into_iter();
-        found
-            .find(|(node, name)| Some(*node) == id || name.as_str() == which)
-            .map(|(node, name)| (node, Some(name)))
-            .ok_or_else(|| ControllerError::NoSuchMember(which.to_owned()))
+        // A node without a disk is registered under its id.
+        let mut named = registered.iter().chain(&live);
+        let Some((node, name)) =
+            named.find(|(node, name)| Some(**node) == id || name.as_str() == which)
+        else {
+            return Err(ControllerError::NoSuchMember(which.to_owned()));
+        };
+        if !registered.contains_key(node) {
+            return Err(ControllerError::Named {
+                text: format!(
+                    "{which} is not registered with the allocator, so it has no addresses and no vote: stop it, and it disappears by itself"
+                ),
+                error: Box::new(ControllerError::NoSuchMember(which.to_owned())),
+            });
+        }
+        Ok((*node, Some(name.clone())))
     }
 
     /// Starts an attempt of this node to leave, which may be rejected. It ends when the guard is dropped.
@@ -244,7 +270,7 @@ impl NodeRemoval {
             }
             tracing::info!(%node, "removed a node again: the recovered state lacked its removal");
         }
-        if has_removed {
+        if has_removed && self.context.has_tokens() {
             // The node may have requested them since the recovery.
             self.authorities.rotate_token().await?;
             self.keys.rotate_now(KeyRotationGoal::Replace).await?;

@@ -48,7 +48,7 @@ struct FormerCa {
 impl ClusterTrust {
     /// Returns the CAs that every member must trust; `None` before the cluster is initialised.
     pub(super) fn committed_authorities(&self) -> Option<CommittedAuthorities> {
-        let credentials = self.credentials.as_ref()?;
+        let credentials = self.keys()?;
         let other = match &self.authorities.stage {
             CaRotationStage::Settled => None,
             CaRotationStage::Announced(next) => Some(OtherAuthority::Next {

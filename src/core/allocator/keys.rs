@@ -8,9 +8,12 @@ use super::{
     log::LogWriter,
 };
 use crate::{
-    model::{ClusterId, Hlc},
+    model::{ClusterId, Hlc, Name, NodeId},
     tables::{KEYS, KeyMaterial},
-    wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
+    wire::{
+        founding::FoundingId,
+        keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
+    },
 };
 
 /// The state that the first node created.
@@ -40,7 +43,30 @@ pub(super) struct ClusterTrust {
     pub(super) authorities: CaRotation,
 }
 
+impl Action {
+    /// Returns the first command of an allocator in a cluster with a shared secret. Its keys are empty: each node derives them.
+    #[doc(hidden)]
+    pub fn genesis_without_keys(id: FoundingId, founder: NodeId, name: Name) -> Self {
+        Self::Genesis {
+            cluster: id.state_id(),
+            ca_cert_der: Vec::new(),
+            ca_key_der: Secret(Vec::new()),
+            keyring: Keyring::new(KeyId(0), ClusterKey::from_bytes([0; 32])),
+            token_secret: TokenSecret(Default::default()),
+            founder,
+            name,
+        }
+    }
+}
+
 impl ClusterTrust {
+    /// Returns the credentials, unless they are the empty ones of [`Action::genesis_without_keys`].
+    pub(super) fn keys(&self) -> Option<&ClusterCredentials> {
+        self.credentials
+            .as_ref()
+            .filter(|credentials| !credentials.ca_cert_der.is_empty())
+    }
+
     /// Stores the credentials that the first node created.
     pub(super) fn initialise(&mut self, genesis: &Action) -> Result<(), AllocatorError> {
         if self.credentials.is_some() {
@@ -79,7 +105,7 @@ impl ClusterTrust {
 
     /// Returns the keyring; `None` before the cluster is initialised.
     pub(super) fn ring(&self) -> Option<CommittedKeyring> {
-        let credentials = self.credentials.as_ref()?;
+        let credentials = self.keys()?;
         Some(CommittedKeyring {
             version: self.ring_version,
             keys: credentials.keyring.clone(),

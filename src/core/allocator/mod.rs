@@ -65,7 +65,7 @@ use super::{
         BlockRecord, ClusterId, Family, Hlc, NetworkId, NetworkRecord, NodeId, OwnedLogEntry,
         Prefix, Subnet, UnixMillis,
     },
-    wire::{ca_rotation::CommittedAuthorities, keyring::CommittedKeyring},
+    wire::{ca_rotation::CommittedAuthorities, founding::FoundingId, keyring::CommittedKeyring},
 };
 
 pub use crate::{
@@ -282,15 +282,21 @@ impl Allocator {
         Some(credentials.cluster)
     }
 
-    /// Returns certificate and private key of the active CA; `None` before the cluster is initialised.
+    /// Returns the founding id; `None` in a cluster with tokens.
+    #[doc(hidden)]
+    pub fn founding(&self) -> Option<FoundingId> {
+        FoundingId::of_state(self.cluster().filter(|_| self.trust.keys().is_none())?)
+    }
+
+    /// Returns certificate and private key of the active CA; `None` before the cluster is initialised, and with a shared secret.
     pub fn ca(&self) -> Option<(&[u8], &Secret)> {
-        let credentials = self.trust.credentials.as_ref()?;
+        let credentials = self.trust.keys()?;
         Some((&credentials.ca_cert_der, &credentials.ca_key_der))
     }
 
-    /// Returns the secret of the join token; `None` before the cluster is initialised.
+    /// Returns the secret of the join token; `None` like [`Self::ca`].
     pub fn token_secret(&self) -> Option<&TokenSecret> {
-        let credentials = self.trust.credentials.as_ref()?;
+        let credentials = self.trust.keys()?;
         Some(&credentials.token_secret)
     }
 
@@ -329,7 +335,7 @@ impl Allocator {
         self.leases.records()
     }
 
-    /// Returns the keyring; `None` before the cluster is initialised.
+    /// Returns the keyring; `None` like [`Self::ca`].
     pub fn ring(&self) -> Option<CommittedKeyring> {
         self.trust.ring()
     }
@@ -339,7 +345,7 @@ impl Allocator {
         self.trust.rotated
     }
 
-    /// Returns the CAs that every member must trust; `None` before the cluster is initialised.
+    /// Returns the CAs that every member must trust; `None` like [`Self::ca`].
     pub fn authorities(&self) -> Option<CommittedAuthorities> {
         self.trust.committed_authorities()
     }

@@ -84,6 +84,8 @@ pub enum FaultCode {
     DuplicateName,
     /// No voter has a data directory.
     EphemeralVoters,
+    /// A node with the secret of this one has another allocator.
+    TwoAllocators,
 }
 
 /// The object that has a fault.
@@ -179,7 +181,10 @@ impl FaultCode {
             Self::UdpBlocked => Check::Gossip,
             Self::Clock | Self::TimeDisputed => Check::Clock,
             Self::Names | Self::SeparateVolumes => Check::Names,
-            Self::DaemonAway | Self::DuplicateName | Self::EphemeralVoters => Check::Members,
+            Self::DaemonAway
+            | Self::DuplicateName
+            | Self::EphemeralVoters
+            | Self::TwoAllocators => Check::Members,
             Self::RouteOverlap => Check::Routes,
             Self::Tunnel => Check::Tunnels,
         }

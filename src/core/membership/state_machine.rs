@@ -131,6 +131,10 @@ impl Membership {
         self.swim.use_shared_secret();
     }
 
+    pub(crate) fn keep_listed(&mut self, member: NodeId, is_kept: bool) {
+        self.swim.keep_listed(member, is_kept);
+    }
+
     pub(crate) fn has_shared_secret(&self) -> bool {
         self.swim.members().has_shared_secret()
     }

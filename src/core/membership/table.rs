@@ -96,6 +96,8 @@ pub(super) struct MemberTable {
     /// Members that are neither listed nor passed on: they have been gone for long, or this node never saw them alive. Their rows
     /// still heal a long partition, and reject the outdated claims of a node that was paused.
     hidden: BTreeSet<NodeId>,
+    /// Members that are never hidden.
+    kept: BTreeSet<NodeId>,
     /// XOR of the hashes of all live identities.
     identities_hash: u64,
 }
@@ -107,6 +109,15 @@ impl MemberTable {
 
     pub(super) fn has_shared_secret(&self) -> bool {
         self.has_shared_secret
+    }
+
+    pub(super) fn keep_listed(&mut self, node: NodeId, is_kept: bool) {
+        if is_kept {
+            self.kept.insert(node);
+            self.hidden.remove(&node);
+        } else {
+            self.kept.remove(&node);
+        }
     }
 
     pub(super) fn is_hidden(&self, node: NodeId) -> bool {
@@ -122,6 +133,7 @@ impl MemberTable {
         let due: Vec<Identity> = members
             .filter(|member| !member.state.is_alive() && member.since + HIDDEN_AFTER <= now)
             .map(|member| member.identity)
+            .filter(|identity| !self.kept.contains(&identity.node))
             .collect();
         self.hidden.extend(due.iter().map(|identity| identity.node));
         due
@@ -264,7 +276,8 @@ impl MemberTable {
             self.identities_hash ^= hash_of_identity(&update.identity);
         }
         let was_hidden = self.hidden.remove(&node);
-        if self.has_shared_secret && !update.state.is_alive() && (was_hidden || before.is_none()) {
+        let may_hide = self.has_shared_secret && !self.kept.contains(&node);
+        if may_hide && !update.state.is_alive() && (was_hidden || before.is_none()) {
             self.hidden.insert(node);
         }
         RowChange {

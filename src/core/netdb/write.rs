@@ -260,6 +260,7 @@ impl NetDb {
         through: u64,
     ) {
         let log = CLUSTER_LOG;
+        self.store.signs_cluster_log = true;
         let known = self.store.position(&log);
         if (through, floor) <= known {
             return;

@@ -5,7 +5,10 @@ use super::Node;
 use crate::{
     membership::MemberUpdate,
     model::{NodeId, Now},
-    wire::versions::OLDEST_WITH_SECRET,
+    wire::{
+        founding::{Founding, FoundingId},
+        versions::OLDEST_WITH_SECRET,
+    },
 };
 
 /// Number of members that come up in one message when two groups meet.
@@ -14,10 +17,24 @@ const MERGED_MIN: usize = 4;
 impl Node {
     /// States that the cluster has a shared secret. Call it before any other input.
     #[doc(hidden)]
-    pub fn use_shared_secret(&mut self) {
+    pub fn use_shared_secret(&mut self, founding: &Founding) {
+        self.sealer.set_founding(founding.clone());
+        self.opener.set_founding(founding.clone());
         self.versions.set_oldest(OLDEST_WITH_SECRET);
         self.membership.use_shared_secret();
         self.netdb.pass_on_only_live_owners();
+    }
+
+    /// Returns the founding id of the last datagram, if it differs from that of this node.
+    #[doc(hidden)]
+    pub fn foreign_allocator(&self) -> Option<FoundingId> {
+        self.opener.foreign_allocator()
+    }
+
+    /// Sets whether a member stays listed however long it is down, because an operator must remove it.
+    #[doc(hidden)]
+    pub fn keep_listed(&mut self, member: NodeId, is_kept: bool) {
+        self.membership.keep_listed(member, is_kept);
     }
 
     /// Called before the program asks its seeds. Until [`Self::end_search`], only a synced member completes the tables of a node that

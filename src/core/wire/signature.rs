@@ -66,7 +66,7 @@ impl Signer for Unsigned {
 
 /// The signer of a cluster with a shared secret. Each member could sign as any other one there, so it makes only checksums.
 ///
-/// It signs only for its own node. Otherwise a node would vouch for a log of another owner of which it has only a part.
+/// It signs only for its own node and for the cluster. Otherwise a node would vouch for a log of another owner of which it has only a part.
 #[derive(Clone, Copy, Debug)]
 #[doc(hidden)]
 pub struct ChecksumSigner(NodeId);
@@ -83,7 +83,9 @@ impl Signer for ChecksumSigner {
     }
 
     fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
-        Unsigned.sign(signer, message).filter(|_| signer == self.0)
+        Unsigned
+            .sign(signer, message)
+            .filter(|_| [self.0, NodeId::CLUSTER].contains(&signer))
     }
 
     fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
@@ -100,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksum_signer_signs_only_for_its_own_node() {
+    fn checksum_signer_signs_only_for_its_own_node_and_the_cluster() {
         let own = ChecksumSigner::new(NodeId(1));
         let other = ChecksumSigner::new(NodeId(2));
         let by = (NodeId(1), &other.key_of(NodeId(1), None).unwrap());
@@ -110,6 +112,6 @@ mod tests {
         assert!(other.has_signed(by, b"head", &signature));
         assert!(!other.has_signed(by, b"another head", &signature));
         assert_eq!(own.sign(NodeId(2), b"head"), None);
-        assert_eq!(own.sign(NodeId::CLUSTER, b"head"), None);
+        assert!(own.sign(NodeId::CLUSTER, b"head").is_some());
     }
 }

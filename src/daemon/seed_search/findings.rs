@@ -24,6 +24,8 @@ pub(super) enum SeedAnswer {
     Refused,
     /// A node with another secret or cluster name.
     Stranger,
+    /// A node with this secret that rejects this one, because it has another allocator.
+    Rejected,
     Silent,
 }
 
@@ -43,6 +45,8 @@ impl SeedAnswer {
 
         if matches!(error, ForeignCluster { .. } | CertificateRefused { .. }) {
             Self::Stranger
+        } else if matches!(error, StreamError::Refused(_)) {
+            Self::Rejected
         } else if matches!(error, NotWeft { .. })
             || matches!(error, Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
         {
@@ -84,11 +88,7 @@ impl SeedFindings {
     fn reasons_to_be_alone(&self, port: u16) -> Vec<String> {
         let effect = "so this node has only its own entries";
         let mut reasons = Vec::new();
-        let unresolved = self
-            .resolved
-            .iter()
-            .filter(|(_, addresses)| addresses.is_empty());
-        let unresolved = Vec::from_iter(unresolved.map(|(seed, _)| seed));
+        let unresolved = self.unresolved();
         if !unresolved.is_empty() {
             reasons.push(format!(
                 "no address was found for the seed {}, {effect}: check the name",
@@ -112,7 +112,15 @@ impl SeedFindings {
         reasons
     }
 
-    fn seeds_with(&self, wanted: &[SeedAnswer]) -> BTreeSet<SocketAddr> {
+    pub(super) fn unresolved(&self) -> Vec<String> {
+        let unresolved = self
+            .resolved
+            .iter()
+            .filter(|(_, addresses)| addresses.is_empty());
+        unresolved.map(|(seed, _)| seed.clone()).collect()
+    }
+
+    pub(super) fn seeds_with(&self, wanted: &[SeedAnswer]) -> BTreeSet<SocketAddr> {
         let has_answer = |address: &SocketAddr| {
             self.answers
                 .get(address)

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, io, net::SocketAddr, sync::PoisonError, time::D
 
 use futures_util::{
     StreamExt,
-    future::{join_all, try_join_all},
+    future::{BoxFuture, join_all, try_join_all},
     stream::FuturesUnordered,
 };
 use rand::seq::SliceRandom;
@@ -20,13 +20,17 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_controller::SeedCheck;
 use weft_core::{
     membership::{MemberStatus, MemberUpdate},
     model::NetworkId,
     node::{MEMBERS_REQUEST, decode_member_list},
 };
 use weft_store::Store;
-use weft_transport::{Stopped, clock, streams::Service};
+use weft_transport::{
+    Stopped, clock,
+    streams::{AllocatorGuard, Service},
+};
 
 use self::findings::{SeedAnswer, SeedFindings};
 use crate::{
@@ -109,10 +113,7 @@ impl SeedSearch {
             let mut asked = seeds.borrow_and_update().clone();
             let had_seeds = !asked.is_empty();
             self.findings().resolved.clear();
-            asked.extend(remembered.drain(..).map(|address| Seed {
-                host: address.ip().to_string(),
-                port: address.port(),
-            }));
+            asked.extend(remembered.drain(..).map(seed_at));
             self.round(&asked, RoundGoal::Entries).await?;
             let ending = self.ending.lock().await;
             if had_seeds || seeds.borrow().is_empty() {
@@ -319,6 +320,13 @@ impl SeedSearch {
         } else {
             ASKED_AT_ONCE
         });
+        // Both groups report each other only while these requests continue.
+        let guard = self.search.dialer.tls().allocator_guard();
+        for (_, address) in guard.into_iter().flat_map(AllocatorGuard::others) {
+            if address.port() != 0 && !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
         let requests = addresses
             .into_iter()
             .map(|address| self.ask(address, ANSWER_WITHIN));
@@ -435,6 +443,43 @@ impl SeedSearch {
     fn findings(&self) -> MutexGuard<'_, SeedFindings> {
         // Each change is a single insert or removal.
         self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl SeedCheck for SeedSearch {
+    fn missing_seeds(&self) -> BoxFuture<'_, Result<Vec<String>, Stopped>> {
+        Box::pin(async {
+            let mut seeds = self.search.seeds.borrow().clone();
+            let mut remembered = Vec::new();
+            if self.is_alone().await? {
+                remembered = self.remembered().await;
+            }
+            seeds.extend(remembered.iter().copied().map(seed_at));
+            self.round(&seeds, RoundGoal::Answers).await?;
+            let mut missing = self.findings().unresolved();
+            let mut addresses = self.findings().seeds_with(&[
+                SeedAnswer::Refused,
+                SeedAnswer::Silent,
+                SeedAnswer::Stranger,
+                SeedAnswer::Rejected,
+            ]);
+            addresses.extend(remembered);
+            for address in addresses {
+                if !self.search.handle.has_live_member_at(address).await?
+                    && !self.search.advertised.reaches_this_daemon(address)
+                {
+                    missing.push(address.to_string());
+                }
+            }
+            Ok(missing)
+        })
+    }
+}
+
+fn seed_at(address: SocketAddr) -> Seed {
+    Seed {
+        host: address.ip().to_string(),
+        port: address.port(),
     }
 }
 

@@ -111,15 +111,40 @@ pub async fn run(
     program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), LabError> {
-    run_with(output, args, false, program, isolated).await
+    run_with(output, args, Some(ChaosTrust::Tokens), program, isolated).await
 }
 
-/// As [`run`]. With `has_secret`, the local nodes form their cluster from a secret.
+/// How the local nodes form their cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[doc(hidden)]
+pub enum ChaosTrust {
+    Tokens,
+    Secret,
+    SecretWithAllocator,
+}
+
+impl ChaosTrust {
+    /// The files, programs and commands of a user may need tokens.
+    fn of_seed(seed: u64, args: &ChaosOptions) -> Self {
+        let is_plain = args.compose.is_none()
+            && args.scenario.is_none()
+            && args.config.is_none()
+            && args.program.is_none()
+            && args.command.is_empty();
+        if is_plain && seed % 2 == 1 {
+            Self::SecretWithAllocator
+        } else {
+            Self::Tokens
+        }
+    }
+}
+
+/// As [`run`]. Without `trust`, the seed chooses it.
 #[doc(hidden)]
 pub async fn run_with(
     output: Output,
     args: ChaosOptions,
-    has_secret: bool,
+    trust: Option<ChaosTrust>,
     program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), LabError> {
@@ -137,6 +162,12 @@ pub async fn run_with(
         this: program,
     };
     let mut settings = args.config.as_deref().map(read_settings).transpose()?;
+    let shown_settings = settings.as_ref().map(ToString::to_string);
+    let seed = args
+        .seed
+        .unwrap_or_else(|| rand::RngExt::random_range(&mut clock::entropy(), 0..1_000_000));
+    let trust = trust.unwrap_or_else(|| ChaosTrust::of_seed(seed, &args));
+    let has_secret = trust != ChaosTrust::Tokens;
     if has_secret {
         let defaults = NodeSettings::new(BTreeMap::new()).map_err(anyhow::Error::from)?;
         settings.get_or_insert(defaults).has_secret = true;
@@ -149,12 +180,11 @@ pub async fn run_with(
     );
     let mut report = ChaosReport {
         nat: nat.map_err(|error| LabError::Usage(format!("invalid --nat: {error}")))?,
-        seed: args
-            .seed
-            .unwrap_or_else(|| rand::RngExt::random_range(&mut clock::entropy(), 0..1_000_000)),
+        seed,
         has_clients: args.command.is_empty(),
         has_secret,
-        settings: settings.as_ref().map(ToString::to_string),
+        has_allocator: trust != ChaosTrust::Secret,
+        settings: shown_settings,
         ..ChaosReport::default()
     };
     let mut recorder = Recorder::begin();
@@ -274,6 +304,9 @@ async fn open_cluster(
             .as_local()?
             .name_seeds()
             .context("cannot replace /etc/hosts for the nodes")?;
+        if report.has_allocator {
+            cluster.use_allocator();
+        }
     }
     Ok(cluster)
 }
@@ -293,8 +326,10 @@ async fn test(
         ..NodeReport::default()
     };
     report.nodes = cluster.slots.iter().map(node).collect();
-    report.has_secret = !cluster.has_allocator();
+    report.has_allocator = cluster.has_allocator();
+    report.has_secret |= !report.has_allocator;
     let limits = FaultLimits {
+        has_allocator: report.has_allocator,
         has_secret: report.has_secret,
         nodes: cluster.slots.len(),
         is_local: cluster.project().is_none(),
@@ -346,7 +381,7 @@ async fn test(
         Some(Err(error)) => Err(error.into()),
         None => Ok(()),
     };
-    if cluster.project().is_some() && report.has_clients && !report.has_secret {
+    if cluster.project().is_some() && report.has_clients && report.has_allocator {
         subscribers.follow_restarts(cluster)?;
         let removed = networks::remove_all(&cluster.slots).await;
         return result.and(removed.map_err(LabError::from));
@@ -409,6 +444,9 @@ fn repeat(args: &ChaosOptions, project: Option<&str>, report: &ChaosReport) -> S
     let mut line = match project {
         Some(project) => format!("weft chaos --compose {}", quote(project)),
         None if args.compose.is_some() => "weft chaos --compose".to_owned(),
+        None if report.has_secret && report.has_allocator => {
+            format!("weft chaos --nodes {} --allocator", args.nodes)
+        }
         None if report.has_secret => format!("weft chaos --nodes {} --secret", args.nodes),
         None => format!("weft chaos --nodes {}", args.nodes),
     };

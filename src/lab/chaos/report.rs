@@ -53,6 +53,8 @@ pub(super) struct ChaosReport {
     pub(super) has_clients: bool,
     /// Whether the cluster was formed from a secret. It then has only tables.
     pub(super) has_secret: bool,
+    /// Whether it has an allocator, and so networks.
+    pub(super) has_allocator: bool,
     pub(super) nodes: Vec<NodeReport>,
     pub(super) faults: Vec<FaultReport>,
     /// The faults that a victim did not get, each with the reason.
@@ -402,7 +404,7 @@ impl ChaosReport {
                 | ChaosCheck::Subscribers
                 | ChaosCheck::Names
                 | ChaosCheck::Traffic
-                    if self.has_secret =>
+                    if self.has_secret && !self.has_allocator =>
                 {
                     false
                 }

@@ -16,6 +16,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use nix::{sys::signal::Signal, unistd::geteuid};
 use tempfile::TempDir;
 use tokio::{sync::RwLock, time::timeout};
+use weft_api::http::cluster::StartAllocator;
 use weft_api::{
     client::{Client, ClientError},
     http::types::Code,
@@ -178,7 +179,8 @@ impl LabCluster {
             return Ok(());
         };
         if local.has_secret() {
-            return self.start(&Vec::from_iter(0..self.slots.len())).await;
+            self.start(&Vec::from_iter(0..self.slots.len())).await?;
+            return self.start_allocator().await;
         }
         local.start(0, &StartMode::Init).await?;
         let join = until(CHANGE_WITHIN, async || {
@@ -190,6 +192,31 @@ impl LabCluster {
             local.start(node, &join).await?;
         }
         Ok(())
+    }
+
+    /// Lets [`Self::start_all`] start the allocator of a local cluster with a secret.
+    pub(crate) fn use_allocator(&mut self) {
+        for slot in &mut self.slots {
+            slot.has_allocator = true;
+        }
+    }
+
+    async fn start_allocator(&mut self) -> anyhow::Result<()> {
+        if !self.has_allocator() {
+            return Ok(());
+        }
+        let client = self.slots[0].client.clone();
+        let started = until(CHANGE_WITHIN, async || {
+            self.check_running()?;
+            Ok(client
+                .start_allocator(&StartAllocator::default())
+                .await
+                .map_err(anyhow::Error::from))
+        });
+        started
+            .await
+            .map(drop)
+            .context("cannot start the allocator")
     }
 
     pub(crate) fn has_allocator(&self) -> bool {
@@ -355,16 +382,24 @@ impl LabCluster {
         let client = self.slots[through].client.clone();
         let local = self.as_local()?;
         local.erase_disk(node).context("cannot erase a disk")?;
-        if local.has_secret() {
+        let has_secret = local.has_secret();
+        if !self.has_allocator() {
             return Ok(StartMode::Restart);
         }
+        let next_start = async || {
+            if has_secret {
+                Ok(StartMode::Restart)
+            } else {
+                join_through(&client).await
+            }
+        };
         let removed = until(CHANGE_WITHIN, async || {
             Ok(match client.member_remove(&id.to_string(), false).await {
                 // An earlier attempt succeeded, but its response was lost.
                 Err(ClientError::Refused(failure)) if failure.code == Code::NoSuchMember => {
-                    join_through(&client).await
+                    next_start().await
                 }
-                Ok(_) => join_through(&client).await,
+                Ok(_) => next_start().await,
                 Err(error) => Err(error.into()),
             })
         });

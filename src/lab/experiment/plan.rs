@@ -207,7 +207,7 @@ impl Cell {
                 let refused = |message| Err(TomlError::new(given.span(), message));
                 match given.get_ref().as_bool() {
                     Some(true) if workload.kind == WorkloadKind::Endpoints => {
-                        refused("a cluster with a secret has no endpoints")
+                        refused("the experiment starts no allocator in a cluster with a secret, so that has no endpoints")
                     }
                     Some(has_secret) => Ok(has_secret),
                     None => refused("`secret` must be true or false"),
@@ -215,6 +215,7 @@ impl Cell {
             })?;
         let limits = FaultLimits {
             has_secret,
+            has_allocator: !has_secret,
             nodes,
             is_local: target != Target::Compose,
             has_two_programs: false,

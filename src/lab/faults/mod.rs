@@ -233,6 +233,8 @@ pub(crate) struct FaultLimits {
     pub(crate) has_two_programs: bool,
     /// Whether the cluster was formed from a secret.
     pub(crate) has_secret: bool,
+    /// Whether it has a leader. Only one node at a time may then lose its disk.
+    pub(crate) has_allocator: bool,
 }
 
 /// Returns the rounds that replace the secret: each half of the nodes restarts three times, for `length`.

@@ -46,7 +46,7 @@ fn random_round(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Rou
     round
 }
 
-/// Returns faults that only a cluster with a secret survives: new nodes start where they cannot reach all others.
+/// Returns faults that only a cluster with a secret survives: nodes start where they cannot reach all others. Without an allocator, they are new.
 fn rounds_of_secrets(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Vec<Round> {
     let fault = |kind, nodes: &[usize], length| Fault {
         kind,
@@ -82,10 +82,15 @@ fn rounds_of_secrets(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -
     } else {
         &some
     };
+    let kind = if limits.has_allocator {
+        FaultKind::Kill
+    } else {
+        FaultKind::LoseDisk
+    };
     vec![
         obstacle
             .into_iter()
-            .chain([fault(FaultKind::LoseDisk, lost, absence)])
+            .chain([fault(kind, lost, absence)])
             .collect(),
     ]
 }
@@ -93,7 +98,7 @@ fn rounds_of_secrets(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -
 fn random_fault(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Fault {
     let mut nodes: Vec<usize> = (0..limits.nodes).collect();
     nodes.shuffle(rng);
-    let one = match rng.random_bool(0.4) && !limits.has_secret {
+    let one = match rng.random_bool(0.4) && limits.has_allocator {
         true => Victims::Leader,
         false => Victims::Nodes(vec![nodes[0]]),
     };
@@ -208,6 +213,7 @@ mod tests {
     fn faults(seed: u64, is_local: bool) -> Vec<Fault> {
         let limits = FaultLimits {
             has_secret: false,
+            has_allocator: true,
             nodes: 5,
             is_local,
             has_two_programs: is_local,

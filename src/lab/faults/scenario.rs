@@ -113,7 +113,7 @@ fn rounds(file: &TomlFile, limits: FaultLimits) -> Result<Vec<Round>, TomlError>
         {
             return Err(refused("`replace-secret` cannot overlap another fault"));
         }
-        if !limits.has_secret && round.iter().any(|fault| fault.kind == FaultKind::LoseDisk) {
+        if limits.has_allocator && round.iter().any(|fault| fault.kind == FaultKind::LoseDisk) {
             return Err(refused("`lose-disk` cannot overlap another fault"));
         }
     }
@@ -334,8 +334,8 @@ impl FaultTable {
             given.as_str().map(str::to_ascii_lowercase).as_deref(),
             given.as_array(),
         ) {
-            (Some("leader"), _) if limits.has_secret => {
-                return Err(refused("a cluster with a secret has no leader"));
+            (Some("leader"), _) if !limits.has_allocator => {
+                return Err(refused("a cluster without an allocator has no leader"));
             }
             (Some("leader"), _) if kind == FaultKind::Link => vec![0],
             (Some("leader"), _) => return Ok(Victims::Leader),
@@ -351,7 +351,7 @@ impl FaultTable {
             1 | 3.. if kind == FaultKind::Link => {
                 Err(refused("a link needs two nodes, such as [1, 3]"))
             }
-            2.. if kind == FaultKind::LoseDisk && !limits.has_secret => {
+            2.. if kind == FaultKind::LoseDisk && limits.has_allocator => {
                 Err(refused("only one node can lose its disk"))
             }
             all if all == count && matches!(kind, FaultKind::Partition { .. }) => {
@@ -387,6 +387,7 @@ mod tests {
 
     const LIMITS: FaultLimits = FaultLimits {
         has_secret: false,
+        has_allocator: true,
         nodes: 5,
         is_local: true,
         has_two_programs: false,
@@ -399,6 +400,7 @@ mod tests {
             is_local: false,
             has_two_programs: false,
             has_secret: false,
+            has_allocator: true,
         };
 
         let rounds =
@@ -409,11 +411,12 @@ mod tests {
 
     #[test]
     fn example_for_secrets_needs_a_cluster_with_one() {
-        let load = |has_secret| {
+        let load = |has_secret: bool| {
             load(
                 Path::new("secret"),
                 FaultLimits {
                     has_secret,
+                    has_allocator: !has_secret,
                     ..LIMITS
                 },
             )

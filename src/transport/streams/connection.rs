@@ -13,12 +13,16 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    BODY_MAX, CallRejection, Counters, Service, StreamError,
+    AllocatorGuard, CallRejection, Counters, Service, StreamError, Tls,
+    allocator_guard::body_limit,
     counters::CountingStream,
     frame::{self, Frame, FrameError, FrameReader, FrameStatus},
     tls::{call_error, tls_error, version},
 };
-use crate::core::{model::Vtep, overlay::wireguard_node};
+use crate::core::{
+    model::{NodeId, Vtep},
+    overlay::wireguard_node,
+};
 
 /// The segment size inside a tunnel. Such packets also pass an uplink with a smaller MTU than that of the hosts, as with PPPoE.
 const TUNNEL_SEGMENT_MAX: u32 = 1_200;
@@ -30,6 +34,7 @@ pub(crate) struct Connection {
     epoch: u64,
     stream: TlsStream<CountingStream<TcpStream>>,
     reader: FrameReader,
+    guard: Option<AllocatorGuard>,
 }
 
 impl Connection {
@@ -67,7 +72,20 @@ impl Connection {
             epoch,
             stream,
             reader: FrameReader::new(version),
+            guard: None,
         })
+    }
+
+    /// Connects to a member as a member.
+    pub(super) async fn to_member(
+        tls: &Tls,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> Result<Self, StreamError> {
+        let mut connection =
+            Self::open(addr, tls.connector(), tls.server_name(node), tls.counters()).await?;
+        connection.guard = tls.allocator_guard().cloned();
+        Ok(connection)
     }
 
     /// Sends a request and waits for the response. The caller sets the deadline.
@@ -78,10 +96,11 @@ impl Connection {
     ) -> Result<Bytes, StreamError> {
         let addr = self.addr;
         let code = (self.reader.version(), service as u8);
-        let sent = frame::write(&mut self.stream, code, request).await;
+        let guard = self.guard.as_ref();
+        let sent = frame::write(&mut self.stream, code, guard, request).await;
         // In TLS 1.3 a server rejects our certificate only now (RFC 8446 §4.4.2). Its alert is a better error than a
         // broken pipe.
-        let answer = self.reader.read(&mut self.stream, BODY_MAX).await;
+        let answer = self.reader.read(&mut self.stream, body_limit(guard)).await;
         match (sent, answer) {
             (Err(error), Err(FrameError::Closed | FrameError::Truncated)) => {
                 Err(call_error(addr, &error))
@@ -90,7 +109,14 @@ impl Connection {
                 Err(call_error(addr, &error))
             }
             (_, Err(error)) => Err(answer_error(addr, &error)),
-            (_, Ok(frame)) => read_answer(addr, service, frame),
+            (_, Ok(mut frame)) => {
+                if let Some(guard) = guard {
+                    frame.body = guard
+                        .admit(frame.body, addr)
+                        .map_err(StreamError::Refused)?;
+                }
+                read_answer(addr, service, frame)
+            }
         }
     }
 

@@ -160,8 +160,7 @@ impl Dialer {
         self.check_unmuted(addr)?;
         let tls = &self.shared.tls;
         let call = async {
-            let opened =
-                Connection::open(addr, tls.connector(), tls.server_name(to), tls.counters());
+            let opened = Connection::to_member(tls, to, addr);
             let mut connection = self.connect_with(addr, opened).await?;
             connection.call(service, request).await
         };
@@ -329,9 +328,7 @@ impl Dialer {
             }
         }
         let (to, addr) = peer;
-        let name = shared.tls.server_name(to);
-        let counters = shared.tls.counters();
-        let open = Connection::open(addr, shared.tls.connector(), name, counters);
+        let open = Connection::to_member(&shared.tls, to, addr);
         let mut open = pin!(self.connect_with(addr, open));
         // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
         let opened = poll_fn(|context| {

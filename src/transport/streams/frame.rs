@@ -6,6 +6,7 @@ use std::io;
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::AllocatorGuard;
 use crate::core::wire::codec;
 
 /// Maximum size of a body between members.
@@ -202,13 +203,17 @@ impl FrameReader {
 pub(super) async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     (version, code): (u8, u8),
+    guard: Option<&AllocatorGuard>,
     body: &[u8],
 ) -> io::Result<()> {
-    let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-    let (with_header, rest) = body.split_at(body.len().min(RECORD_MAX - HEADER));
-    let mut first = Vec::with_capacity(HEADER + with_header.len());
+    let mark = guard.map(|guard| guard.founding().mark());
+    let mark = mark.as_slice().as_flattened();
+    let len = u32::try_from(mark.len() + body.len()).map_err(io::Error::other)?;
+    let (with_header, rest) = body.split_at(body.len().min(RECORD_MAX - HEADER - mark.len()));
+    let mut first = Vec::with_capacity(HEADER + mark.len() + with_header.len());
     first.extend_from_slice(&[version, code]);
     first.extend_from_slice(&len.to_be_bytes());
+    first.extend_from_slice(mark);
     first.extend_from_slice(with_header);
     stream.write_all(&first).await?;
     if !rest.is_empty() {
@@ -232,7 +237,7 @@ mod tests {
             let sent = body.clone();
 
             let (written, read) = tokio::join!(
-                async move { write(&mut near, (OLDEST, 3), &sent).await },
+                async move { write(&mut near, (OLDEST, 3), None, &sent).await },
                 async move { FrameReader::new(OLDEST).read(&mut far, BODY_MAX).await },
             );
 
@@ -245,8 +250,8 @@ mod tests {
     #[tokio::test]
     async fn frames_received_together_are_read_separately() {
         let mut bytes = Vec::new();
-        write(&mut bytes, (OLDEST, 1), b"one").await.unwrap();
-        write(&mut bytes, (OLDEST, 2), b"").await.unwrap();
+        write(&mut bytes, (OLDEST, 1), None, b"one").await.unwrap();
+        write(&mut bytes, (OLDEST, 2), None, b"").await.unwrap();
         let mut stream = &bytes[..];
         let mut reader = FrameReader::new(OLDEST);
 
@@ -310,7 +315,7 @@ mod tests {
         }
         let mut writes = Writes(0);
 
-        write(&mut writes, (OLDEST, 1), &[0; RECORD_MAX - HEADER])
+        write(&mut writes, (OLDEST, 1), None, &[0; RECORD_MAX - HEADER])
             .await
             .unwrap();
 

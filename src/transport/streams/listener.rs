@@ -21,8 +21,9 @@ use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::Mutex;
 
 use super::{
-    ANONYMOUS_BODY_MAX, BODY_MAX, CallRejection, Caller, CloseReason, Handler, Limits, Service,
-    Tls,
+    ANONYMOUS_BODY_MAX, AllocatorGuard, BODY_MAX, CallRejection, Caller, CloseReason, Handler,
+    Limits, Service, Tls,
+    allocator_guard::body_limit,
     counters::CountingStream,
     frame::{self, Frame, FrameError, FrameReader, FrameStatus},
     tls::{handshake_reason, tls_error, version},
@@ -275,9 +276,12 @@ impl ListenerState {
                 Ok(Err(error)) => return idle_close_reason(&error),
                 Err(_silent_for_long) => return Ok(()),
             }
-            let frame = timeout(self.limits.frame_within, reader.read(stream, BODY_MAX))
-                .await
-                .map_err(|_elapsed| CloseReason::SlowFrame)?;
+            let frame = timeout(
+                self.limits.frame_within,
+                reader.read(stream, body_limit(self.tls.allocator_guard())),
+            )
+            .await
+            .map_err(|_elapsed| CloseReason::SlowFrame)?;
             match self.respond(stream, caller, frame).await? {
                 // In a burst, no connection may have been idle.
                 NextAction::Request if self.is_crowded(2 * FREE_SHARE) => return Ok(()),
@@ -316,7 +320,7 @@ impl ListenerState {
         caller: Caller,
         frame: Result<Frame, FrameError>,
     ) -> Result<NextAction, CloseReason> {
-        let frame = match frame {
+        let mut frame = match frame {
             Ok(frame) => frame,
             Err(FrameError::Closed) => return Ok(NextAction::HangUp),
             Err(FrameError::Truncated | FrameError::Io(_)) => return Err(CloseReason::Truncated),
@@ -331,13 +335,23 @@ impl ListenerState {
                     .await;
             }
         };
+        if let Some(guard) = self.guard_of(stream) {
+            match guard.admit(frame.body, SocketAddr::new(caller.addr.ip(), 0)) {
+                Ok(body) => frame.body = body,
+                Err(refusal) => {
+                    return self
+                        .answer(stream, FrameStatus::Refused, refusal.0.as_bytes())
+                        .await;
+                }
+            }
+        }
         let Some(service) = Service::from_code(frame.code) else {
             // A member with a newer version may request a service that this version lacks. The connection stays open.
             self.refuse(caller.addr, CloseReason::UnknownService);
             return self.answer(stream, FrameStatus::UnknownService, &[]).await;
         };
         if caller.node.is_none() {
-            if !service.allows_anonymous() {
+            if !service.allows_anonymous() || self.tls.has_shared_secret() {
                 return self
                     .hang_up(
                         stream,
@@ -372,7 +386,8 @@ impl ListenerState {
         body: &[u8],
     ) -> Result<NextAction, CloseReason> {
         let code = (negotiated(stream), status as u8);
-        let written = frame::write(stream, code, body);
+        let guard = self.guard_of(stream);
+        let written = frame::write(stream, code, guard, body);
         match timeout(self.limits.frame_within, written).await {
             Ok(Ok(())) => {
                 self.tls.counters().answered();
@@ -392,6 +407,12 @@ impl ListenerState {
         let ours = negotiated(stream);
         self.answer(stream, status, &[ours]).await?;
         Err(reason)
+    }
+
+    /// Returns `None` in a cluster with tokens, and for a caller without a certificate.
+    fn guard_of(&self, stream: &Stream) -> Option<&AllocatorGuard> {
+        let is_member = stream.get_ref().1.peer_certificates().is_some();
+        self.tls.allocator_guard().filter(|_| is_member)
     }
 
     /// Returns whether less than one in this many places for connections is free.

@@ -13,6 +13,7 @@
 //! numbers of connections, calls and idle connections are limited. Closed connections and rejected requests are counted
 //! by reason ([`CloseReason`]).
 
+mod allocator_guard;
 mod any_node;
 mod cluster_time;
 mod connection;
@@ -45,6 +46,8 @@ use crate::core::{
     wire::versions::{NEWEST, OLDEST},
 };
 
+#[doc(hidden)]
+pub use allocator_guard::AllocatorGuard;
 pub use cluster_time::ClusterTime;
 pub(crate) use connection::Connection;
 pub use counters::{CloseReason, StreamStats};

@@ -34,13 +34,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing_mutex::stdsync::RwLock;
 
 use super::{
-    CloseReason, ClusterTime, Counters, StreamError, StreamStats,
+    AllocatorGuard, CloseReason, ClusterTime, Counters, StreamError, StreamStats,
     cluster_time::{CalledVerifier, CallerVerifier, not_before_start},
 };
 use crate::{
     core::{
         model::{ClusterId, NodeId, UnixMillis},
         wire::{
+            founding::Founding,
             renewal::{CertificateStatus, Validity},
             versions::{NEWEST, OLDEST},
         },
@@ -62,7 +63,8 @@ pub struct Tls {
     signer: Arc<NodeSigner>,
     counters: Arc<Counters>,
     time: ClusterTime,
-    has_shared_secret: bool,
+    /// `None` in a cluster with tokens.
+    guard: Option<AllocatorGuard>,
 }
 
 /// The configuration that is derived from one set of credentials.
@@ -100,22 +102,28 @@ impl Tls {
             sides: Arc::new(RwLock::new(sides)),
             signer: Arc::new(NodeSigner::new(credentials)?),
             counters: Arc::default(),
-            has_shared_secret: false,
+            guard: None,
         })
     }
 
     /// States that the credentials were derived from a secret that all nodes have.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_shared_secret(mut self, has_shared_secret: bool) -> Self {
-        self.has_shared_secret = has_shared_secret;
+    pub fn with_shared_secret(mut self, founding: &Founding) -> Self {
+        self.guard = Some(AllocatorGuard::new(founding.clone()));
         self
     }
 
     /// See [`Self::with_shared_secret`].
     #[doc(hidden)]
     pub fn has_shared_secret(&self) -> bool {
-        self.has_shared_secret
+        self.guard.is_some()
+    }
+
+    /// Returns `None` in a cluster with tokens.
+    #[doc(hidden)]
+    pub fn allocator_guard(&self) -> Option<&AllocatorGuard> {
+        self.guard.as_ref()
     }
 
     /// Uses other credentials of the same node for all new connections. On an error, the current ones stay in use.

@@ -14,7 +14,7 @@ use std::{
 };
 
 use clap::Parser;
-use simulation::{Chaos, Report, Violation, clock, shrink::shrink};
+use simulation::{Chaos, Report, Violation, allocators, clock, shrink::shrink};
 use tracing::Level;
 use tracing_subscriber::{
     filter::Targets,
@@ -49,6 +49,9 @@ struct Args {
     /// Let each node attach to networks and detach on its own, instead of implicitly as daemons do
     #[arg(long)]
     explicit: bool,
+    /// Start allocators in a cluster with a shared secret instead
+    #[arg(long, conflicts_with_all = ["machines", "nat", "explicit", "trace"])]
+    allocators: bool,
     /// Maximum number of runs to shorten a failing schedule; 0 does not shorten it
     #[arg(long, default_value_t = 400)]
     shrink: usize,
@@ -58,6 +61,14 @@ struct Args {
 }
 
 impl Args {
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        let (part, parts) = self.part;
+        let all = self
+            .seed
+            .map_or(self.from..self.from + self.seeds, |seed| seed..seed + 1);
+        all.filter(move |seed| seed % parts == part - 1)
+    }
+
     fn chaos(&self, seed: u64) -> Chaos {
         let mut size = Chaos::new(seed).size;
         size.machines = self.machines.map_or(size.machines, usize::from);
@@ -71,12 +82,14 @@ impl Args {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if args.allocators {
+        return allocator_seeds(&args);
+    }
     if let Some(seed) = args.seed {
         return one(&args, seed);
     }
-    let (part, parts) = args.part;
     let (mut failed, mut ran, mut worst) = (0, 0, Duration::ZERO);
-    for seed in (args.from..args.from + args.seeds).filter(|seed| seed % parts == part - 1) {
+    for seed in args.seeds() {
         ran += 1;
         let chaos = args.chaos(seed);
         match chaos.run() {
@@ -100,6 +113,22 @@ fn main() -> ExitCode {
     } else {
         ExitCode::FAILURE
     }
+}
+
+fn allocator_seeds(args: &Args) -> ExitCode {
+    let (mut failed, mut ran, mut split) = (0, 0, 0);
+    for seed in args.seeds() {
+        ran += 1;
+        match allocators::run(seed, true) {
+            Ok(groups) => split += usize::from(groups > 1),
+            Err(violation) => {
+                failed += 1;
+                println!("seed {seed}: {violation}");
+            }
+        }
+    }
+    println!("{ran} seeds, {failed} failed, {split} ended with several allocators");
+    ExitCode::from(u8::from(failed > 0))
 }
 
 /// Runs one seed and prints its report.

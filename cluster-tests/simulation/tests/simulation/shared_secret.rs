@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use simulation::allocators::{self, AllocatorViolation};
 use weft_core::model::NetworkId;
 use weft_sim::{NoObserver, Simulation, SimulationSettings, SyncedCluster};
 
@@ -56,6 +57,42 @@ fn node_returns_with_its_entries_after_a_minute_and_after_it_was_hidden() {
             "{minutes}"
         );
     }
+}
+
+#[test]
+fn member_that_is_kept_stays_listed() {
+    let mut world = SyncedCluster::new(3, NETWORK).world_with_shared_secret(1, NoObserver);
+    let kept = world.machines[1].id;
+    world.with(0, |node, _| node.keep_listed(kept, true));
+
+    world.crash(1);
+    world.crash(2);
+    world.run_for(Duration::from_mins(15));
+
+    let listed = world.with(0, |node, _| node.membership().list()).unwrap();
+    let listed = Vec::from_iter(listed.iter().map(|member| member.identity.node));
+    assert_eq!(listed, [kept, world.machines[0].id]);
+}
+
+#[test]
+fn two_allocators_never_mix() {
+    let groups = (0..12).map(|seed| {
+        allocators::run(seed, true).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+    });
+
+    assert!(groups.filter(|groups| *groups > 1).count() >= 3);
+}
+
+#[test]
+fn allocators_without_a_founding_id_are_detected() {
+    let is_mixed = |seed| {
+        matches!(
+            allocators::run(seed, false),
+            Err(AllocatorViolation::Mixed(..))
+        )
+    };
+
+    assert!((0..12).any(is_mixed));
 }
 
 fn until_all_have(world: &mut Simulation, count: usize, limit: Duration) -> bool {

@@ -42,6 +42,7 @@ impl EngineHost {
             name,
             number,
             has_dns_server,
+            seeds: None,
             address,
             mounts: keep_mounts(&namespace, &directory, program.as_ref())?,
             namespace,
@@ -233,6 +234,11 @@ impl EngineHost {
             ("--docker-engine", "run/docker.sock"),
         ] {
             command.arg(option).arg(self.directory.join(path));
+        }
+        if let Some(seeds) = &self.seeds {
+            command
+                .env("WEFT_SECRET", crate::cluster::SECRET)
+                .args(["--join", seeds]);
         }
         command.args(more);
         self.weft = Some(logged_to(command, &self.directory.join("weft.log"))?);

@@ -73,6 +73,8 @@ pub struct EngineHost {
     address: String,
     /// Whether the daemon has the setting `dns`, and the engine uses that server.
     has_dns_server: bool,
+    /// The seeds, if the cluster is formed from a secret.
+    seeds: Option<String>,
     namespace: Namespace,
     program: PathBuf,
     directory: PathBuf,
@@ -128,6 +130,23 @@ impl Engines {
         for at in 0..self.hosts.len() {
             self.enter(at).await?;
         }
+        Ok(())
+    }
+
+    /// As [`Self::start_weft`], with the same secret and seeds on all hosts.
+    pub async fn start_weft_with_secret(&mut self) -> anyhow::Result<()> {
+        let seeds = Vec::from_iter(self.hosts.iter().map(EngineHost::address)).join(",");
+        for host in &mut self.hosts {
+            host.seeds = Some(seeds.clone());
+            host.start_weft(&[])?;
+        }
+        for host in &mut self.hosts {
+            host.until_up().await?;
+        }
+        self.hosts[0]
+            .client
+            .start_allocator(&Default::default())
+            .await?;
         Ok(())
     }
 

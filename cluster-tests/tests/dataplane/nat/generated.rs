@@ -3,7 +3,7 @@
 //!
 //! `WEFT_SEEDS=FIRST..END` selects other seeds for the tests before a release.
 
-use std::{ops::Range, time::Duration};
+use std::{net::SocketAddr, ops::Range, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
@@ -34,6 +34,8 @@ struct Layout {
     has_forwarded_ports: bool,
     begins_at_home: bool,
     has_default_listen: bool,
+    /// Whether the cluster is formed from a secret, and not with tokens.
+    has_secret: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -186,6 +188,7 @@ impl Layout {
             begins_at_home: choose(),
             has_default_listen: choose() || has_several_addresses,
             has_forwarded_ports: choose() && !is_v6,
+            has_secret: choose(),
             uplink_mtu: match seed % 3 {
                 0 => 1_400,
                 1 => 1_280,
@@ -206,6 +209,9 @@ impl Layout {
 impl Lab {
     async fn start(layout: Layout) -> anyhow::Result<Self> {
         let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&layout.sites)?)?;
+        if layout.has_secret {
+            cluster.use_secret();
+        }
         cluster.underlay()?.disable_segmentation_offload()?;
         cluster
             .site(layout.homes[0].start)?
@@ -236,11 +242,20 @@ impl Lab {
         }
         if layout.begins_at_home {
             let first = layout.homes[0].start;
+            if layout.has_secret {
+                let seed = SocketAddr::new(cluster.underlay()?.public_address(0), 9338);
+                cluster[first].set("WEFT_JOIN", &seed.to_string());
+            }
             cluster.init_at(first).await?;
             for at in layout.homes[0].clone().skip(1) {
                 cluster.join_at(at, first).await?;
             }
-            cluster.invite(0, first).await?;
+            if layout.has_secret {
+                cluster[0].start()?;
+                cluster[0].until_ready().await?;
+            } else {
+                cluster.invite(0, first).await?;
+            }
         } else {
             cluster.init_at(0).await?;
         }
@@ -248,6 +263,10 @@ impl Lab {
             if cluster[at].pid().is_none() {
                 cluster.join_at(at, 0).await?;
             }
+        }
+        if layout.has_secret {
+            // A start does not wait for the members.
+            cluster.until_members(layout.hosts().len()).await?;
         }
         let is_encrypted = create_default_network(&cluster, 0, "app").await?;
         ensure!(is_encrypted, "the network is plain");

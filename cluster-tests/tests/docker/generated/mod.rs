@@ -76,7 +76,12 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
         RuntimeKind::Docker | RuntimeKind::DockerWithLife => Runtime::docker(&mut engines).await?,
         RuntimeKind::Podman => Runtime::podman(&mut engines).await?,
     };
-    engines.start_weft().await?;
+    // All projects share one cluster. The last seed chooses its kind of trust.
+    if seeds.last().is_some_and(|seed| seed % 2 == 1) {
+        engines.start_weft_with_secret().await?;
+    } else {
+        engines.start_weft().await?;
+    }
 
     let mut seen = BTreeSet::new();
     let mut failures = Vec::new();

@@ -281,6 +281,46 @@ async fn cluster_with_tokens_has_the_built_in_network_and_warns_without_disks() 
     Ok(())
 }
 
+#[tokio::test]
+async fn program_starts_the_allocator_and_uses_a_network() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let closed = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let founder = with_seeds(&[closed])
+        .data_dir(directory.path())
+        .start()
+        .await?;
+    let other = with_seeds(&[founder.address()]).start().await?;
+    let kind = |result: Result<(), weft::node::Error>| result.err().map(|error| error.kind());
+    assert_eq!(
+        kind(other.start_allocator().await),
+        Some(ErrorKind::Invalid)
+    );
+    assert_eq!(
+        kind(founder.start_allocator().await),
+        Some(ErrorKind::Unavailable)
+    );
+
+    founder.force_start_allocator().await?;
+
+    other.start_allocator().await?;
+    other
+        .network("app")
+        .await?
+        .table("t")?
+        .put("k", "v")
+        .await?;
+    let table = founder.network("app").await?.table("t")?;
+    until("the entry has arrived", async || {
+        Ok(Observation::when(
+            table.list("").await?.len() == 1,
+            String::new,
+        ))
+    })
+    .await?;
+    assert_eq!(other.problems().await?, Vec::<String>::new());
+    Ok(())
+}
+
 fn member() -> NodeBuilder {
     local().secret(OLD)
 }

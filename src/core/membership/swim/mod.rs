@@ -314,6 +314,10 @@ impl Swim {
         self.table.use_shared_secret();
     }
 
+    pub(super) fn keep_listed(&mut self, member: NodeId, is_kept: bool) {
+        self.table.keep_listed(member, is_kept);
+    }
+
     /// Returns the next member that is no longer listed, in a cluster with a shared secret.
     pub(super) fn poll_forgotten(&mut self) -> Option<NodeId> {
         self.forgotten.pop()

@@ -142,6 +142,8 @@ pub(crate) struct LogStore {
     held: Option<(Vec<NewEntry>, Option<Instant>)>,
     /// See [`Self::is_passed_on`].
     pub(crate) passes_on_only_live_owners: bool,
+    /// Whether this node receives the cluster log from Raft. Other nodes only pass on the heads that they have received.
+    pub(crate) signs_cluster_log: bool,
     pub(crate) rejections: RejectCounters,
     pub(crate) stats: LogStats,
 }
@@ -171,6 +173,7 @@ impl LogStore {
             new_entries: VecDeque::new(),
             held: None,
             passes_on_only_live_owners: false,
+            signs_cluster_log: false,
             rejections: RejectCounters::default(),
             stats: LogStats::default(),
             config,
@@ -444,7 +447,9 @@ impl LogStore {
         if let Some(signed_head) = replica.log(id)?.current_signed_head() {
             return Some(*signed_head);
         }
-        if self.held.is_some() && id.owner == self.me {
+        if (self.held.is_some() && id.owner == self.me)
+            || (id.owner == NodeId::CLUSTER && !self.signs_cluster_log)
+        {
             return None;
         }
         let head = replica.current_head(id)?;

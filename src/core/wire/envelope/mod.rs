@@ -9,6 +9,8 @@
 //! fails authentication. The key is derived for each sender and boot (HKDF-SHA256, RFC 5869), and the nonce is the
 //! counter. Boot ids are never reused and the counter only grows, so no nonce is used twice while the program runs.
 //!
+//! A node with a [founding id](super::founding) sets the highest bit of the version, and appends the id to the header.
+//!
 //! A virtual machine that resumes from a memory snapshot continues with an old counter, and cannot detect
 //! this. Therefore the cipher is AES-256-GCM-SIV (RFC 8452): with a repeated nonce, an observer only learns whether two
 //! datagrams are equal. Versions 1 and 2 use AES-256-GCM, which a repeated nonce breaks. They are sent only to nodes that
@@ -31,7 +33,8 @@ use aws_lc_rs::{
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    DATAGRAM_MAX, OVERHEAD, PAYLOAD_MAX,
+    DATAGRAM_MAX, PAYLOAD_MAX,
+    founding::{FOUNDING_LEN, Founding, FoundingId},
     keyring::{ClusterKey, KEYS_MAX, KeyId, Keyring},
     replay::ReplayWindow,
     versions::{NEWEST, OLDEST},
@@ -48,7 +51,10 @@ pub const TAG_LEN: usize = 16;
 /// boot id and replay window.
 pub const SENDERS_MAX: usize = 16_384;
 
-const AAD_LEN: usize = HEADER_LEN + 16 + 8;
+/// The bit of the first byte that announces a founding id.
+const HAS_FOUNDING: u8 = 0x80;
+
+const AAD_MAX: usize = HEADER_LEN + FOUNDING_LEN + 16 + 8;
 
 /// Size of the memory blocks that payloads and datagrams share.
 const CHUNK_LEN: usize = 16 * 1024;
@@ -162,19 +168,45 @@ struct Header {
     sender: NodeId,
     boot: Boot,
     counter: u64,
+    founding: Option<FoundingId>,
 }
 
 impl Header {
+    fn len(&self) -> usize {
+        HEADER_LEN + self.founding.map_or(0, |_| FOUNDING_LEN)
+    }
+
     fn write(&self, mut out: impl BufMut) {
-        out.put_u8(self.version);
+        out.put_u8(self.version | self.founding.map_or(0, |_| HAS_FOUNDING));
         out.put_u8(self.key.0);
         out.put_u64(self.sender.0);
         out.put_u32(self.boot.0);
         out.put_u64(self.counter);
+        if let Some(id) = self.founding {
+            out.put_slice(&id.to_bytes());
+        }
     }
 
-    fn read(bytes: &[u8; HEADER_LEN], newest: u8) -> Result<Self, Rejected> {
-        let [version, key, rest @ ..] = *bytes;
+    /// Reads the header, and checks the length of the datagram.
+    fn read(datagram: &[u8], newest: u8, accepts_founding: bool) -> Result<Self, Rejected> {
+        let (fixed, sealed) = datagram
+            .split_first_chunk::<HEADER_LEN>()
+            .ok_or(Rejected::TooShort)?;
+        let [mut version, key, rest @ ..] = *fixed;
+        let mut founding = None;
+        let mut sealed_len = sealed.len();
+        if accepts_founding && version & HAS_FOUNDING != 0 {
+            let id = sealed.first_chunk().ok_or(Rejected::TooShort)?;
+            founding = Some(FoundingId::from_bytes(*id).ok_or(Rejected::Forged)?);
+            version &= !HAS_FOUNDING;
+            sealed_len -= FOUNDING_LEN;
+        }
+        if sealed_len < TAG_LEN {
+            return Err(Rejected::TooShort);
+        }
+        if sealed_len > DATAGRAM_MAX - HEADER_LEN {
+            return Err(Rejected::TooLong);
+        }
         if !(OLDEST..=newest).contains(&version) {
             return Err(Rejected::Version(version));
         }
@@ -189,6 +221,7 @@ impl Header {
             sender: NodeId(number(0..8)),
             boot: Boot(number(8..12) as u32),
             counter: number(12..20),
+            founding,
         })
     }
 
@@ -199,12 +232,18 @@ impl Header {
     }
 }
 
-fn associated_data(header: &[u8], cluster: ClusterId, receiver: NodeId) -> Aad<[u8; AAD_LEN]> {
-    let mut data = [0; AAD_LEN];
-    data[..HEADER_LEN].copy_from_slice(header);
-    data[HEADER_LEN..HEADER_LEN + 16].copy_from_slice(&cluster.0.to_be_bytes());
-    data[HEADER_LEN + 16..].copy_from_slice(&receiver.0.to_be_bytes());
-    Aad::from(data)
+fn associated_data<'a>(
+    buffer: &'a mut [u8; AAD_MAX],
+    header: &[u8],
+    cluster: ClusterId,
+    receiver: NodeId,
+) -> Aad<&'a [u8]> {
+    let mut rest = &mut buffer[..];
+    rest.put_slice(header);
+    rest.put_u128(cluster.0);
+    rest.put_u64(receiver.0);
+    let len = AAD_MAX - rest.len();
+    Aad::from(&buffer[..len])
 }
 
 /// Derives the key of a sender for one version.
@@ -238,6 +277,7 @@ pub struct Sealer {
     /// One key for each version.
     keys: [LessSafeKey; VERSIONS],
     counter: u64,
+    founding: Option<Founding>,
     chunk: BytesMut,
 }
 
@@ -257,8 +297,14 @@ impl Sealer {
             key_id,
             keys: derive_all(key, (node, boot)),
             counter: 0,
+            founding: None,
             chunk: BytesMut::new(),
         }
+    }
+
+    /// Sends the founding id from the time at which this node has one.
+    pub(crate) fn set_founding(&mut self, founding: Founding) {
+        self.founding = Some(founding);
     }
 
     /// Switches to the primary key of another ring. The counter continues, because a key may return.
@@ -286,16 +332,18 @@ impl Sealer {
             sender: self.node,
             boot: self.boot,
             counter,
+            founding: self.founding.as_ref().and_then(Founding::id),
         };
 
         Ok(self.seal_with(header, to, payload))
     }
 
     fn seal_with(&mut self, header: Header, to: NodeId, payload: &[u8]) -> Bytes {
-        let datagram = zeroes(&mut self.chunk, OVERHEAD + payload.len());
-        let (clear, sealed) = datagram.split_at_mut(HEADER_LEN);
+        let datagram = zeroes(&mut self.chunk, header.len() + payload.len() + TAG_LEN);
+        let (clear, sealed) = datagram.split_at_mut(header.len());
         header.write(&mut *clear);
-        let associated = associated_data(clear, self.cluster, to);
+        let mut buffer = [0; AAD_MAX];
+        let associated = associated_data(&mut buffer, clear, self.cluster, to);
         let (text, tag) = sealed.split_at_mut(payload.len());
         self.keys[usize::from(header.version - OLDEST)]
             .seal_out_of_place_scatter(header.nonce(), associated, payload, text, &[], tag)
@@ -338,6 +386,9 @@ pub struct Opener {
     senders_max: usize,
     opened: u64,
     rejections: Rejections,
+    founding: Option<Founding>,
+    /// The id in the last datagram, if it is that of another allocator.
+    foreign: Option<FoundingId>,
     chunk: BytesMut,
 }
 
@@ -353,6 +404,8 @@ impl Opener {
             senders_max: SENDERS_MAX,
             opened: 0,
             rejections: Rejections::default(),
+            founding: None,
+            foreign: None,
             chunk: BytesMut::new(),
         }
     }
@@ -377,6 +430,16 @@ impl Opener {
         self.keyring = keyring;
     }
 
+    /// Applies the rule of the founding id to each datagram.
+    pub(crate) fn set_founding(&mut self, founding: Founding) {
+        self.founding = Some(founding);
+    }
+
+    /// Returns the id in the last datagram, if that was dropped because it is the id of another allocator.
+    pub(crate) fn foreign_allocator(&self) -> Option<FoundingId> {
+        self.foreign
+    }
+
     /// Forgets the keys and the replay window of a sender that has been gone for long.
     pub(crate) fn forget(&mut self, sender: NodeId) {
         self.senders.remove(&sender);
@@ -394,25 +457,20 @@ impl Opener {
 
     /// Decrypts a datagram, or returns why it is dropped.
     pub fn open(&mut self, datagram: &[u8]) -> Result<OpenedDatagram, Rejected> {
+        self.foreign = None;
         let opened = self.try_open(datagram);
         match &opened {
             Ok(_) => self.opened += 1,
+            // The counters would suggest an attack or another secret.
+            Err(_) if self.foreign.is_some() => {}
             Err(rejected) => self.rejections.count(*rejected),
         }
         opened
     }
 
     fn try_open(&mut self, datagram: &[u8]) -> Result<OpenedDatagram, Rejected> {
-        if datagram.len() < OVERHEAD {
-            return Err(Rejected::TooShort);
-        }
-        if datagram.len() > DATAGRAM_MAX {
-            return Err(Rejected::TooLong);
-        }
-        let (clear, sealed) = datagram
-            .split_first_chunk::<HEADER_LEN>()
-            .ok_or(Rejected::TooShort)?;
-        let header = Header::read(clear, self.newest)?;
+        let header = Header::read(datagram, self.newest, self.founding.is_some())?;
+        let (clear, sealed) = datagram.split_at(header.len());
         if header.sender == self.node {
             return Err(Rejected::FromOurselves);
         }
@@ -439,7 +497,8 @@ impl Opener {
         };
         let key = cached.or(derived.as_ref()).ok_or(Rejected::Forged)?;
 
-        let associated = associated_data(clear, self.cluster, self.node);
+        let mut buffer = [0; AAD_MAX];
+        let associated = associated_data(&mut buffer, clear, self.cluster, self.node);
         let (text, tag) = sealed.split_at(sealed.len() - TAG_LEN);
         let plain = zeroes(&mut self.chunk, text.len());
         if key
@@ -451,6 +510,12 @@ impl Opener {
         }
         let payload = self.chunk.split().freeze();
         self.remember(header, derived);
+        if let Some((founding, theirs)) = self.founding.as_ref().zip(header.founding)
+            && !founding.adopt(theirs)
+        {
+            self.foreign = Some(theirs);
+            return Err(Rejected::Forged);
+        }
         Ok(OpenedDatagram {
             from: header.sender,
             boot: header.boot,

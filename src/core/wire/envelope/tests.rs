@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::wire::{FOUNDED_DATAGRAM_MAX, OVERHEAD};
 
 const CLUSTER: ClusterId = ClusterId(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f);
 const ALICE: NodeId = NodeId(0xa11c_e000_0000_0001);
@@ -54,6 +55,40 @@ fn encrypted_payload_can_be_decrypted() {
             payload: Bytes::from_static(b"news"),
         }
     );
+}
+
+#[test]
+fn founding_id_is_authenticated_adopted_and_then_required() {
+    let founded = |byte| {
+        let (mut sealer, founding) = (
+            sealer_of(NodeId(u64::from(byte)), BOOT),
+            Founding::default(),
+        );
+        assert!(founding.admit([byte; 8]).is_ok());
+        sealer.set_founding(founding);
+        sealer.seal(BOB, &[0; PAYLOAD_MAX]).unwrap()
+    };
+    let (mut with_secret, founding) = (opener(), Founding::default());
+    with_secret.set_founding(founding.clone());
+    let mut changed = founded(1).to_vec();
+    changed[HEADER_LEN] ^= 1;
+
+    assert_refused(&mut with_secret, &changed, Rejected::Forged);
+    assert_eq!(founding.id(), None);
+    assert_eq!(founded(1).len(), FOUNDED_DATAGRAM_MAX);
+    assert!(with_secret.open(&founded(1)).is_ok());
+    assert_eq!(founding.mark(), [1; 8]);
+    assert!(
+        with_secret
+            .open(&sealer().seal(BOB, b"no id").unwrap())
+            .is_ok()
+    );
+    assert!(with_secret.open(&founded(2)).is_err());
+    assert_eq!(
+        with_secret.foreign_allocator(),
+        FoundingId::from_bytes([2; 8])
+    );
+    assert!(opener().open(&founded(1)).is_err());
 }
 
 #[test]
@@ -307,7 +342,7 @@ proptest! {
     #[test]
     fn random_bytes_after_a_valid_header_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 16..1_378)) {
         let mut datagram = Vec::new();
-        Header { version: OLDEST, key: KeyId(3), sender: ALICE, boot: BOOT, counter: 1 }.write(&mut datagram);
+        Header { version: OLDEST, key: KeyId(3), sender: ALICE, boot: BOOT, counter: 1, founding: None }.write(&mut datagram);
         datagram.extend_from_slice(&bytes);
         let mut opener = opener();
 

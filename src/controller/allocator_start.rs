@@ -1,0 +1,361 @@
+//! Starts the allocator inside a running cluster with a shared secret, and reports a second one.
+//!
+//! Only the [founding id](weft_core::wire::founding) keeps two allocators apart. The checks here make a second one rare: all members
+//! with a disk and all seeds must answer, and of concurrent starts, one member lets only one continue.
+
+use std::{
+    sync::{Arc, OnceLock, PoisonError, Weak},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep, timeout};
+use tracing_mutex::stdsync::Mutex;
+use weft_core::{
+    allocator::{Action, AllocatorError},
+    diagnosis::{
+        fault::{FaultCode, FaultSubject},
+        list,
+    },
+    ipam::DefaultPools,
+    membership::MemberStatus,
+    model::{NetworkId, NodeId},
+    tables::{ENCRYPTION, LEADER, POOLS},
+    wire::founding::FoundingId,
+};
+use weft_raft::{ProposeError, Raft};
+use weft_store::Store;
+use weft_transport::{Backoff, Handle, Stopped, streams::AllocatorGuard};
+
+use crate::{
+    Context, ControllerError, Dependencies, MemberDirectory, NamedMember,
+    cluster::{ClusterClient, requests::MemberRequest},
+    context::{
+        entropy,
+        faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
+        local_store::LocalStore,
+        proposal_error,
+    },
+};
+
+/// How long a start waits for the leader of an existing allocator.
+const LEADER_WITHIN: Duration = Duration::from_secs(10);
+/// How long a start waits for the other members to receive the leader. Later ones receive it as any other entry.
+const SPREAD_WITHIN: Duration = Duration::from_secs(3);
+/// For how long no other node gets the permit to start an allocator.
+const PERMIT_FOR: Duration = Duration::from_secs(15);
+/// Time limit for the answer to a request for the permit.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Interval of the checks while a start waits.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
+/// First and maximum pause before the first commands are proposed again.
+const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+
+/// The settings of a new allocator, as those of `weft init`.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct AllocatorSettings {
+    pub pools: Option<DefaultPools>,
+    pub is_encrypted: bool,
+}
+
+/// Why no allocator was started.
+#[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
+pub enum AllocatorStartError {
+    #[error(
+        "this node has no data directory, and the allocator needs one: start it on another member"
+    )]
+    NoDisk,
+    #[error(
+        "{0}, so the cluster may have an allocator that this node does not see: repeat this when all answer, or use --force if none of them has one"
+    )]
+    Unanswered(String),
+    #[error(
+        "the cluster has an allocator already, with other settings: repeat this without them; `weft ipam pools` and `weft network encrypt` change them"
+    )]
+    OtherSettings,
+    #[error(
+        "the cluster has an allocator already, but no leader: start its voters, or use `weft cluster recover` or `weft cluster restore`; if all its data is lost, stop all nodes, and empty their data directories"
+    )]
+    NoLeader,
+    #[error(transparent)]
+    Controller(#[from] ControllerError),
+}
+
+impl From<Stopped> for AllocatorStartError {
+    fn from(stopped: Stopped) -> Self {
+        Self::Controller(stopped.into())
+    }
+}
+
+/// The search for members, which the daemon owns.
+#[doc(hidden)]
+pub trait SeedCheck: Send + Sync {
+    /// Asks all seeds, and returns those that are no members.
+    fn missing_seeds(&self) -> BoxFuture<'_, Result<Vec<String>, Stopped>>;
+}
+
+/// See the [module](self).
+#[doc(hidden)]
+pub struct AllocatorStart {
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    store: LocalStore,
+    cluster: ClusterClient,
+    members: MemberDirectory,
+    /// `None` in a cluster with tokens.
+    guard: Option<AllocatorGuard>,
+    seeds: OnceLock<Weak<dyn SeedCheck>>,
+    /// The node that has received the permit from this one last, and when.
+    permit: Mutex<Option<(NodeId, Instant)>>,
+    /// Only one start at a time.
+    starting: tokio::sync::Mutex<()>,
+}
+
+impl AllocatorStart {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        members: &MemberDirectory,
+    ) -> Arc<Self> {
+        context.faults().register(Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            store: LocalStore::new(&parts.store),
+            cluster: ClusterClient::new(parts, context),
+            members: members.clone(),
+            guard: parts.tls.allocator_guard().cloned(),
+            seeds: OnceLock::new(),
+            permit: Mutex::default(),
+            starting: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Must be called before the node answers requests.
+    pub fn set_seed_check(&self, seeds: Weak<dyn SeedCheck>) {
+        self.seeds.get_or_init(|| seeds);
+    }
+
+    /// Starts the allocator unless the cluster has one, and waits for a leader. Returns whether it has started one.
+    pub async fn start(
+        self: &Arc<Self>,
+        settings: AllocatorSettings,
+        is_forced: bool,
+    ) -> Result<bool, AllocatorStartError> {
+        if let Some(pools) = &settings.pools {
+            pools.check_ranges().map_err(ControllerError::from)?;
+        }
+        let this = self.clone();
+        let started = async move { this.start_now(&settings, is_forced).await };
+        self.context.run_in_task(Box::pin(started)).await?
+    }
+
+    async fn start_now(
+        &self,
+        settings: &AllocatorSettings,
+        is_forced: bool,
+    ) -> Result<bool, AllocatorStartError> {
+        let starting = self.starting.lock().await;
+        let is_new = self.may_start(is_forced).await? && self.begin(settings).await?;
+        if is_new {
+            self.context.mark_allocator_started();
+        }
+        self.commit_pending().await?;
+        drop(starting);
+        match self.context.until_confirmed(LEADER_WITHIN).await {
+            Err(ControllerError::NoLeader) => return Err(AllocatorStartError::NoLeader),
+            confirmed => confirmed?,
+        }
+        if is_new {
+            // The next command may run on another member.
+            timeout(SPREAD_WITHIN, self.until_leader_is_known())
+                .await
+                .unwrap_or(Ok(()))?;
+        } else if !self.has_settings(settings).await? {
+            return Err(AllocatorStartError::OtherSettings);
+        }
+        Ok(is_new)
+    }
+
+    /// Returns `false` if the cluster has an allocator.
+    async fn may_start(&self, is_forced: bool) -> Result<bool, AllocatorStartError> {
+        if self.context.finds_allocator().await? {
+            return Ok(false);
+        }
+        if self.context.node().is_ephemeral() {
+            return Err(AllocatorStartError::NoDisk);
+        }
+        // A forced start asks too, because any answer may show an allocator.
+        let mut unanswered = self.missing_nodes().await?;
+        if unanswered.is_empty() || is_forced {
+            unanswered.extend(self.until_permitted().await?);
+        }
+        if self.context.has_allocator() {
+            return Ok(false);
+        }
+        if !unanswered.is_empty() && !is_forced {
+            return Err(AllocatorStartError::Unanswered(unanswered.join("; ")));
+        }
+        Ok(true)
+    }
+
+    /// Describes the seeds and the members with a disk that do not answer.
+    async fn missing_nodes(&self) -> Result<Vec<String>, ControllerError> {
+        let search = self.seeds.get().and_then(Weak::upgrade).ok_or(Stopped)?;
+        let seeds = search.missing_seeds().await?;
+        let members = self.members.list().await?;
+        let is_replaced = |named: &NamedMember| {
+            members.iter().any(|other| {
+                other.member.state.is_alive() && other.member.addr == named.member.addr
+            })
+        };
+        let down = members.iter().filter(|named| {
+            let is_down = matches!(
+                named.member.state,
+                MemberStatus::Suspect | MemberStatus::Down
+            );
+            is_down
+                && !named.member.node.is_ephemeral()
+                && (named.member.state.is_alive() || !is_replaced(named))
+        });
+        let down = Vec::from_iter(down.map(|named| {
+            named
+                .name
+                .as_ref()
+                .map_or_else(|| named.member.addr.to_string(), ToString::to_string)
+        }));
+        let seeds = (!seeds.is_empty()).then(|| format!("no member answers at {}", list(&seeds)));
+        let down = (!down.is_empty())
+            .then(|| format!("members with a data directory are down: {}", list(&down)));
+        Ok(down.into_iter().chain(seeds).collect())
+    }
+
+    /// Waits until the live member with the lowest id permits the start, or until there is an allocator. Otherwise returns why not.
+    async fn until_permitted(&self) -> Result<Option<String>, Stopped> {
+        let own = self.context.node();
+        let deadline = Instant::now() + PERMIT_FOR + ANSWER_WITHIN;
+        while !self.context.has_allocator() {
+            let lowest = self.handle.live_members().await?.into_iter().min();
+            let is_permitted = match lowest.filter(|(node, _)| *node < own) {
+                Some((node, address)) => match self
+                    .cluster
+                    .ask(node, address, &MemberRequest::StartAllocator, ANSWER_WITHIN)
+                    .await
+                {
+                    Ok(is_permitted) => is_permitted,
+                    Err(_unanswered) => {
+                        return Ok(Some(format!("the member at {address} does not answer")));
+                    }
+                },
+                None => self.permit(own),
+            };
+            if is_permitted {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Ok(Some("another member is starting an allocator".to_owned()));
+            }
+            sleep(CHECK_EVERY * 5).await;
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a node may start an allocator now.
+    pub(crate) fn permit(&self, node: NodeId) -> bool {
+        let mut permit = self.permit.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_free =
+            permit.is_none_or(|(holder, since)| holder == node || since.elapsed() > PERMIT_FOR);
+        if is_free {
+            *permit = Some((node, Instant::now()));
+        }
+        is_free
+    }
+
+    /// Stores the first commands with a new founding id. Returns `false` if this node has adopted another id meanwhile.
+    async fn begin(&self, settings: &AllocatorSettings) -> Result<bool, ControllerError> {
+        let id = FoundingId::random(&mut entropy());
+        let mut commands = vec![Action::genesis_without_keys(
+            id,
+            self.context.node(),
+            self.context.own_name().clone(),
+        )];
+        commands.extend(settings.is_encrypted.then_some(Action::EncryptByDefault));
+        commands.extend(settings.pools.clone().map(Action::SetPools));
+        self.store
+            .access(move |store| store.begin_allocator(id, &commands))
+            .await
+    }
+
+    /// Waits for the end of a start. Completes one that the end of the process, or a full disk, has interrupted.
+    pub(super) async fn until_complete(&self) -> Result<(), Stopped> {
+        let mut backoff = Backoff::new(RETRY);
+        loop {
+            let starting = self.starting.lock().await;
+            match self.commit_pending().await {
+                Ok(()) => return Ok(()),
+                Err(ControllerError::Stopped) => return Err(Stopped),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot complete the start of the allocator, retrying");
+                }
+            }
+            drop(starting);
+            backoff.wait().await;
+        }
+    }
+
+    /// Commits the stored first commands, if there are any. Each can be repeated.
+    async fn commit_pending(&self) -> Result<(), ControllerError> {
+        let Some(commands) = self.store.access(Store::pending_allocator_start).await? else {
+            return Ok(());
+        };
+        for command in commands {
+            let committed = if matches!(command, Action::Genesis { .. }) {
+                self.raft.bootstrap(command).await
+            } else {
+                self.raft.propose(command).await.map(drop)
+            };
+            match committed {
+                Ok(()) | Err(ProposeError::Refused(AllocatorError::AlreadyInitialised)) => {}
+                Err(error) => return Err(proposal_error(error)),
+            }
+        }
+        self.store.access(Store::end_allocator_start).await?;
+        tracing::info!("started the allocator");
+        Ok(())
+    }
+
+    async fn until_leader_is_known(&self) -> Result<(), ControllerError> {
+        while self.handle.rows(LEADER).await?.is_empty() {
+            sleep(CHECK_EVERY).await;
+        }
+        self.context
+            .barrier(NetworkId::CLUSTER, SPREAD_WITHIN)
+            .await
+            .map(drop)
+    }
+
+    async fn has_settings(&self, settings: &AllocatorSettings) -> Result<bool, Stopped> {
+        let pools = self.handle.record(POOLS, ()).await?;
+        let is_encrypted = self.handle.record(ENCRYPTION, ()).await?.is_some();
+        Ok((is_encrypted || !settings.is_encrypted)
+            && (settings.pools.is_none() || settings.pools == pools))
+    }
+}
+
+impl FaultSource for AllocatorStart {
+    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+        let Some((guard, own)) = self.guard.as_ref().zip(self.context.founding_id()) else {
+            return known_faults(Vec::new());
+        };
+        let faults = guard.others().into_iter().map(|(other, address)| {
+            let place = if address.port() == 0 { address.ip().to_string() } else { address.to_string() };
+            let message = format!("two allocators: this node belongs to {own}, and the node at {place} to {other}, so their groups share no members, tables or networks");
+            let remedy = "give up one group: stop all nodes that `weft members` lists as alive in it, then empty their data directories, and start them again";
+            FaultCode::TwoAllocators.problem(FaultSubject::ThisNode, message).with_remedy(": ", remedy)
+        });
+        known_faults(faults.collect())
+    }
+}
