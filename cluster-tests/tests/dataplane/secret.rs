@@ -67,7 +67,7 @@ async fn packets_of_one_allocator_never_reach_the_same_vni_and_subnet_of_another
         let socket = udp_in(sender.endpoint().namespace.clone(), "0.0.0.0:0".parse()?)?;
         for _ in 0..20 {
             // The kernel may know that no endpoint has this address.
-            let _ = socket.send_to(b"hello", (receiver.address, 7));
+            let _ = socket.send_to(b"hello", (receiver.address, 7)).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let has_arrived = capture

@@ -52,9 +52,11 @@ async fn allocator_starts_without_a_restart_and_changes_no_table() -> anyhow::Re
         backup.members, 3,
         "a node without a disk registers for its first endpoint"
     );
+    succeed(&cluster[0], "network create plain -o encrypted=false").await?;
+    cluster.create_network(0, "plain").await?;
     for at in 0..4 {
         cluster
-            .create_endpoint(at, "app", &format!("e{at}"))
+            .create_endpoint(at, "plain", &format!("e{at}"))
             .await?;
     }
     let voters = cluster[0].client().voters().await?;
