@@ -37,7 +37,7 @@ use super::{
 const STATUS_WITHIN: Duration = Duration::from_secs(7);
 /// Time limit for the answers of the Docker engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(2);
-/// Time limit for the public address, which the daemon knows.
+/// Time limit for the public address and the kind of cluster, which the daemon knows.
 const NAT_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
@@ -54,7 +54,11 @@ pub(super) async fn run(
     given: Layer,
     config: Option<&Path>,
 ) -> Result<(), CliError> {
-    let diagnosis = diagnose(client, given, config).await?;
+    let mut diagnosis = diagnose(client, given, config).await?;
+    let status = client.clone().with_deadline(NAT_WITHIN).status().await;
+    if status.is_ok_and(|status| !status.has_allocator()) {
+        diagnosis.skip(Check::Leader, "the cluster has no allocator");
+    }
     // A daemon that is missing, frozen or older has its own finding.
     let nat = client.clone().with_deadline(NAT_WITHIN).nat().await;
     let report = DoctorReport {

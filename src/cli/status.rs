@@ -76,12 +76,13 @@ pub(super) async fn token(client: &Client, output: Output, rotate: bool) -> Resu
 
 pub(super) async fn leave(client: &Client, output: Output, force: bool) -> Result<(), CliError> {
     let daemon = DaemonProcess::find(client).await;
-    let has_allocator = client
-        .status()
-        .await
-        .map_or(true, |status| status.has_allocator());
+    let status = client.status().await.ok();
     let left = client.leave(force).await?;
-    output.answer(&left, |left| show_left(left, has_allocator))?;
+    // No leader has recorded the leave of a node that was not registered.
+    let is_unrecorded = status.is_some_and(|status| {
+        !status.has_allocator() || (status.members.down > 0 && !left.name_in_use)
+    });
+    output.answer(&left, |left| show_left(left, is_unrecorded))?;
     if let Some(daemon) = daemon {
         daemon.until_ended().await?;
     }
@@ -369,8 +370,8 @@ fn or_none(words: &[String]) -> String {
     }
 }
 
-fn show_left(left: &Left, has_allocator: bool) -> String {
-    if !has_allocator && left.remaining == 0 {
+fn show_left(left: &Left, is_unrecorded: bool) -> String {
+    if is_unrecorded && left.remaining == 0 {
         return format!(
             "node {} has left cluster {}. It reached no other member: any that run list it as down for ten minutes. The daemon stops.",
             left.node, left.cluster

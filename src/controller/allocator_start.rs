@@ -4,12 +4,13 @@
 //! with a disk and all seeds must answer, and of concurrent starts, one member lets only one continue.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, OnceLock, PoisonError, Weak},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing_mutex::stdsync::Mutex;
 use weft_core::{
     allocator::{Action, AllocatorError},
@@ -29,7 +30,7 @@ use weft_transport::{Backoff, Handle, Stopped, streams::AllocatorGuard};
 
 use crate::{
     Context, ControllerError, Dependencies, MemberDirectory, NamedMember,
-    cluster::{ClusterClient, requests::MemberRequest},
+    cluster::{ClusterClient, RequestLoad, answered, ask_all, requests::MemberRequest},
     context::{
         entropy,
         faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
@@ -46,6 +47,10 @@ const SPREAD_WITHIN: Duration = Duration::from_secs(3);
 const PERMIT_FOR: Duration = Duration::from_secs(15);
 /// Time limit for the answer to a request for the permit.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Interval at which a start repeats that request.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Time after the start of this node in which the members find it, if it is their seed. Its own seeds may not lead to them.
+const FOUND_WITHIN: Duration = Duration::from_secs(8);
 /// Interval of the checks while a start waits.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// First and maximum pause before the first commands are proposed again.
@@ -110,6 +115,7 @@ pub struct AllocatorStart {
     seeds: OnceLock<Weak<dyn SeedCheck>>,
     /// The node that has received the permit from this one last, and when.
     permit: Mutex<Option<(NodeId, Instant)>>,
+    started: Instant,
     /// Only one start at a time.
     starting: tokio::sync::Mutex<()>,
 }
@@ -130,6 +136,7 @@ impl AllocatorStart {
             guard: parts.tls.allocator_guard().cloned(),
             seeds: OnceLock::new(),
             permit: Mutex::default(),
+            started: Instant::now(),
             starting: tokio::sync::Mutex::default(),
         })
     }
@@ -188,6 +195,13 @@ impl AllocatorStart {
         if self.context.node().is_ephemeral() {
             return Err(AllocatorStartError::NoDisk);
         }
+        if !is_forced {
+            let found = timeout_at(self.started + FOUND_WITHIN, self.context.until_allocator());
+            found.await.unwrap_or(Ok(()))?;
+        }
+        if self.context.has_allocator() {
+            return Ok(false);
+        }
         // A forced start asks too, because any answer may show an allocator.
         let mut unanswered = self.missing_nodes().await?;
         if unanswered.is_empty() || is_forced {
@@ -233,32 +247,36 @@ impl AllocatorStart {
         Ok(down.into_iter().chain(seeds).collect())
     }
 
-    /// Waits until the live member with the lowest id permits the start, or until there is an allocator. Otherwise returns why not.
+    /// Asks all live members with a disk, until the one with the lowest id permits the start, or until there is an allocator. Otherwise
+    /// returns why not. The failure detector alone would still list members that this node has just lost.
     async fn until_permitted(&self) -> Result<Option<String>, Stopped> {
         let own = self.context.node();
         let deadline = Instant::now() + PERMIT_FOR + ANSWER_WITHIN;
         while !self.context.has_allocator() {
-            let lowest = self.handle.live_members().await?.into_iter().min();
-            let is_permitted = match lowest.filter(|(node, _)| *node < own) {
-                Some((node, address)) => match self
-                    .cluster
-                    .ask(node, address, &MemberRequest::StartAllocator, ANSWER_WITHIN)
-                    .await
-                {
-                    Ok(is_permitted) => is_permitted,
-                    Err(_unanswered) => {
-                        return Ok(Some(format!("the member at {address} does not answer")));
-                    }
-                },
-                None => self.permit(own),
+            let mut members = BTreeMap::from_iter(self.handle.live_members().await?);
+            members.retain(|node, _| !node.is_ephemeral() && *node != own);
+            let ask = |(node, address)| {
+                self.cluster.ask::<bool>(
+                    node,
+                    address,
+                    &MemberRequest::StartAllocator,
+                    ANSWER_WITHIN,
+                )
             };
-            if is_permitted {
-                break;
+            let nodes = members
+                .iter()
+                .map(|(node, address)| (*node, Some((*node, *address))));
+            let answers = answered(ask_all(Vec::from_iter(nodes), RequestLoad::Report, ask).await);
+            let lowest = answers.first_key_value().filter(|(node, _)| **node < own);
+            if lowest.map_or_else(|| self.permit(own), |(_, is_permitted)| *is_permitted) {
+                members.retain(|node, _| !answers.contains_key(node));
+                return Ok((!members.is_empty())
+                    .then(|| format!("the member at {} does not answer", list(members.values()))));
             }
             if Instant::now() >= deadline {
                 return Ok(Some("another member is starting an allocator".to_owned()));
             }
-            sleep(CHECK_EVERY * 5).await;
+            sleep(ASK_EVERY).await;
         }
         Ok(None)
     }
@@ -346,14 +364,19 @@ impl AllocatorStart {
 }
 
 impl FaultSource for AllocatorStart {
-    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let Some((guard, own)) = self.guard.as_ref().zip(self.context.founding_id()) else {
             return known_faults(Vec::new());
         };
+        let alive = inputs
+            .members
+            .iter()
+            .filter(|named| named.member.state.is_alive())
+            .count();
         let faults = guard.others().into_iter().map(|(other, address)| {
             let place = if address.port() == 0 { address.ip().to_string() } else { address.to_string() };
-            let message = format!("two allocators: this node belongs to {own}, and the node at {place} to {other}, so their groups share no members, tables or networks");
-            let remedy = "give up one group: stop all nodes that `weft members` lists as alive in it, then empty their data directories, and start them again";
+            let message = format!("two allocators: this node belongs to {own} (live members: {alive}), and the node at {place} to {other}, so their groups share no members, tables or networks");
+            let remedy = "give up one group: stop all nodes that `weft members` lists as alive in it with `weft leave --force`, then empty their data directories, and start them again";
             FaultCode::TwoAllocators.problem(FaultSubject::ThisNode, message).with_remedy(": ", remedy)
         });
         known_faults(faults.collect())

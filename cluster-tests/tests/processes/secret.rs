@@ -87,7 +87,8 @@ async fn cluster_without_an_allocator_is_healthy_and_refuses_what_needs_one() ->
             .done()?
             .contains("allocator  none")
     );
-    assert!(!node.run_line("doctor").await?.stdout.contains("no leader"));
+    let checked = node.run_line("doctor").await?.stdout;
+    assert!(checked.contains("the cluster has no allocator") && !checked.contains("no leader"));
     node.client().healthy().await?;
     let metrics = node.client().metrics().await?;
     assert!(metrics.contains("\nweft_has_allocator 0") && !metrics.contains("\nweft_has_leader"));

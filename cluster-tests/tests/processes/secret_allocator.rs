@@ -123,6 +123,61 @@ async fn commands_on_all_members_at_once_start_one_allocator() -> anyhow::Result
 }
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
+async fn start_is_refused_before_the_failure_detector_notices_a_lost_member() -> anyhow::Result<()>
+{
+    let cluster = running(2, &[]).await?;
+    cluster
+        .until_on(
+            &[0, 1],
+            "a start no longer waits for members",
+            async |node| {
+                Ok(Observation::when(
+                    node.client().status().await?.uptime_ms > 9_000,
+                    String::new,
+                ))
+            },
+        )
+        .await?;
+    let lowest = usize::from(cluster[1].id().await? < cluster[0].id().await?);
+
+    cluster[1 - lowest].signal(Signal::SIGSTOP)?;
+
+    cluster[lowest]
+        .run_line(START)
+        .await?
+        .refused(6, &["--force"])?;
+    cluster[1 - lowest].signal(Signal::SIGCONT)?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
+async fn reinstalled_seed_waits_for_its_members_and_starts_no_second_allocator()
+-> anyhow::Result<()> {
+    let mut cluster = replicas(3)?;
+    let seed = cluster[0].address().to_string();
+    for at in 0..3 {
+        cluster[at].set("WEFT_JOIN", &seed);
+    }
+    start(&mut cluster, &[0, 1, 2]).await?;
+    until_entries(&cluster, 0).await?;
+    succeed(&cluster[0], START).await?;
+    cluster.until_leader().await?;
+    cluster[0].kill().await?;
+    cluster[0].lose_data()?;
+    until_entries(&cluster, 0).await?;
+
+    cluster[0].set("WEFT_REPLACE", "true");
+    start(&mut cluster, &[0]).await?;
+    let repeated = cluster[0].run_line(START).await?;
+
+    assert!(repeated.done()?.contains("already"));
+    until_healthy(&cluster[0]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn interrupted_start_is_completed() -> anyhow::Result<()> {
     let mut cluster = running(2, &[]).await?;
     cluster[0].stop().await?;
@@ -223,9 +278,11 @@ async fn two_allocators_report_each_other_until_one_group_starts_empty() -> anyh
     assert_eq!(networks[0].subnets[0], networks[1].subnets[0]);
     assert_ne!(networks[0].subnets[1].prefix, networks[1].subnets[1].prefix);
 
-    stop(&mut cluster, &[2, 3]).await?;
-    cluster[2].lose_data()?;
-    cluster[3].lose_data()?;
+    for at in [2, 3] {
+        succeed(&cluster[at], "leave --force").await?;
+        cluster[at].until_ended().await?;
+        cluster[at].lose_data()?;
+    }
     start(&mut cluster, &[2, 3]).await?;
 
     until_entries(&cluster, 2).await?;
@@ -361,6 +418,14 @@ async fn registered_node_without_a_disk_is_removed_and_returns_with_a_new_id() -
     cluster.create_network(0, "app").await?;
     cluster.create_endpoint(1, "app", "web").await?;
     succeed(&cluster[1], "endpoint rm app web").await?;
+    cluster[0]
+        .run_line("leave")
+        .await?
+        .refused(5, &["no other live member has a data directory"])?;
+    cluster[0]
+        .run_line("node rm n2")
+        .await?
+        .refused(4, &["registered under its id"])?;
     let ids = [cluster[1].id().await?, cluster[2].id().await?];
     cluster[0]
         .run_line("node rm n3")

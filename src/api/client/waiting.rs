@@ -109,6 +109,7 @@ pub(super) fn usual_wait(method: &Method, uri: &str) -> &'static str {
             "/v1/bench",
             "/v1/diagnosis",
             "/v1/trace",
+            "/v1/cluster/allocator",
             "/v1/cluster/status",
             "/v1/cluster/verification",
         ])

@@ -367,9 +367,16 @@ pub(super) async fn leave(
         };
         return Err(Failure::new(Code::LastMember, message));
     }
+    let has_successor = api.controller.members.has_other_candidate().await?;
+    if !requested.force && !has_successor && status.raft.voters.contains(&status.node) {
+        let message = "this node has a vote, and no other live member has a data directory: add one first, or use --force, after which the cluster has no leader until a backup is restored";
+        return Err(Failure::new(Code::LastMember, message));
+    }
     // The release of the vote waits for a leader.
-    let needs_release =
-        others > 0 && is_registered && (status.leader.is_some() || !requested.force);
+    let needs_release = has_successor
+        && others > 0
+        && is_registered
+        && (status.leader.is_some() || !requested.force);
     if needs_release
         && let Err(needed) = api.controller.members.release_vote().await
         && !requested.force

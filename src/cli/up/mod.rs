@@ -16,7 +16,10 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
-use weft_api::client::Client;
+use weft_api::{
+    client::Client,
+    http::types::{Code, Failure},
+};
 use weft_daemon::{
     self as daemon, ExitReason, SecretStart, StartProgress, StartedNode,
     config::{Config, DataplaneMode, DockerMode, HostDefaults},
@@ -150,14 +153,16 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
             return Err(anyhow::anyhow!("cannot restart the daemon: {}", reexec::reexec()).into());
         }
         if matches!(ended, Ok(ExitReason::Removed)) && is_ephemeral {
-            let stopped = daemon.stop(ExitReason::Removed).await;
+            // Its error is the removal, with the remedy for a data directory.
+            let _removed = daemon.stop(ExitReason::Removed).await;
             if secret.as_ref().map(SecretStart::renew_id).transpose()? == Some(true) {
                 tracing::warn!(
                     "this node was removed from the cluster, joining again with a new id"
                 );
                 continue;
             }
-            return Ok(stopped?);
+            let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start it again";
+            return Err(Failure::new(Code::Removed, message).into());
         }
         notify.stopping();
         return Ok(daemon.stop(ended?).await?);

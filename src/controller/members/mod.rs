@@ -167,7 +167,9 @@ impl MemberDirectory {
 
     /// Returns the names of the members. The record of a down node is hidden, so its name comes from its admission.
     async fn member_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
-        let mut names = self.context.admitted_names().await?;
+        let mut names = self.context.registered_names().await?;
+        // With a shared secret, a node without a disk is registered under its id.
+        names.retain(|node, _| self.context.has_tokens() || !node.is_ephemeral());
         names.extend(self.context.node_names().await?);
         Ok(names)
     }

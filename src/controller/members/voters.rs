@@ -55,6 +55,14 @@ impl MemberDirectory {
         self.raft.confirmed().await.is_some()
     }
 
+    /// Returns whether another member may vote. With a shared secret, only one with a disk does.
+    #[doc(hidden)]
+    pub async fn has_other_candidate(&self) -> Result<bool, ControllerError> {
+        let mut live = self.handle.live_members().await?.into_iter();
+        Ok(self.context.has_tokens()
+            || live.any(|(node, _)| node != self.context.node() && !node.is_ephemeral()))
+    }
+
     /// Gives the vote of this node to another one, before this node leaves the cluster.
     pub async fn release_vote(&self) -> Result<(), VoteNeeded> {
         let Err(wait) = self.raft.release_vote(self.context.node()).await else {

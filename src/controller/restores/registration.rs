@@ -38,10 +38,16 @@ impl Restores {
         let name = self.context.registered_name();
         let mut registered = self.context.registered_names().await?.into_iter();
         if let Some((holder, _)) = registered.find(|(_, other)| *other == name) {
-            if !self.replaces.load(Ordering::Relaxed) || self.may_be_alive(holder).await? {
+            let replaces = self.replaces.load(Ordering::Relaxed);
+            if !replaces || self.may_be_alive(holder).await? {
+                let if_gone = if replaces {
+                    "this node replaces it".to_owned()
+                } else {
+                    format!("run `weft node rm {name}`")
+                };
                 return Err(ControllerError::Named {
                     text: format!(
-                        "another node is registered as {name}: if that one is gone for good, run `weft node rm {name}`; otherwise run `weft leave` here, and start with another --name"
+                        "another node is registered as {name}: if that one is down for good, {if_gone}; otherwise run `weft leave` here, and start with another --name"
                     ),
                     error: Box::new(ControllerError::Refused(AllocatorError::NameTaken {
                         name,

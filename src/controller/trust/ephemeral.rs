@@ -154,12 +154,7 @@ impl EphemeralMembers {
         for (alive, _) in &live {
             members.remove(alive);
         }
-        let is_minority = !self.has_tokens && live.len() < members.len();
-        let limit = if is_minority {
-            REMOVED_BY_MINORITY_AFTER
-        } else {
-            REMOVED_AFTER
-        };
+        let limit = removal_delay(self.has_tokens, live.len(), members.len());
         down_since.retain(|node, _| members.contains(node));
         members.retain(|node| {
             down_since
@@ -222,4 +217,24 @@ fn has_capability(record: &CapabilitiesRecord) -> bool {
         .capabilities
         .iter()
         .any(|name| name.as_str() == EPHEMERAL_CAPABILITY)
+}
+
+fn removal_delay(has_tokens: bool, alive: usize, down: usize) -> Duration {
+    if has_tokens || alive >= down {
+        REMOVED_AFTER
+    } else {
+        REMOVED_BY_MINORITY_AFTER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_of_a_minority_waits_longer_with_a_secret() {
+        assert_eq!(removal_delay(false, 3, 3), REMOVED_AFTER);
+        assert_eq!(removal_delay(false, 3, 4), REMOVED_BY_MINORITY_AFTER);
+        assert_eq!(removal_delay(true, 3, 4), REMOVED_AFTER);
+    }
 }

@@ -183,6 +183,15 @@ impl NodeRemoval {
                 error: Box::new(ControllerError::NoSuchMember(which.to_owned())),
             });
         }
+        if Some(*node) != id && registered.get(node) != Some(name) {
+            // The name may also be that of its predecessor.
+            return Err(ControllerError::Named {
+                text: format!(
+                    "the running node {which} has no data directory, and is registered under its id {node}: pass that id; the leader removes such a node by itself when it is down"
+                ),
+                error: Box::new(ControllerError::NoSuchMember(which.to_owned())),
+            });
+        }
         Ok((*node, Some(name.clone())))
     }
 

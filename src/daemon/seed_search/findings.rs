@@ -39,6 +39,22 @@ pub(super) struct SeedFindings {
     pub(super) duplicate: Option<(SocketAddr, Instant)>,
 }
 
+/// Returns the addresses of one seed at which no member is. If its members answer in only one address family, the other one is unused.
+pub(super) fn missing_addresses(
+    addresses: &BTreeSet<SocketAddr>,
+    is_member: impl Fn(&SocketAddr) -> bool,
+) -> Vec<SocketAddr> {
+    let (members, mut missing): (Vec<SocketAddr>, Vec<_>) =
+        addresses.iter().partition(|address| is_member(address));
+    missing.retain(|address| {
+        members.is_empty()
+            || members
+                .iter()
+                .any(|member| member.is_ipv4() == address.is_ipv4())
+    });
+    missing
+}
+
 impl SeedAnswer {
     pub(super) fn of(error: &StreamError) -> Self {
         use StreamError::{CertificateRefused, ForeignCluster, NotWeft, Unreachable};
@@ -120,7 +136,11 @@ impl SeedFindings {
         unresolved.map(|(seed, _)| seed.clone()).collect()
     }
 
-    pub(super) fn seeds_with(&self, wanted: &[SeedAnswer]) -> BTreeSet<SocketAddr> {
+    pub(super) fn is_member_at(&self, address: SocketAddr) -> bool {
+        matches!(self.answers.get(&address), Some((SeedAnswer::Member, _)))
+    }
+
+    fn seeds_with(&self, wanted: &[SeedAnswer]) -> BTreeSet<SocketAddr> {
         let has_answer = |address: &SocketAddr| {
             self.answers
                 .get(address)
@@ -174,5 +194,18 @@ mod tests {
                 .contains("no address was found for the seed app")
         );
         assert_eq!(faults(SeedAnswer::Silent, &[], false), Default::default());
+    }
+
+    #[test]
+    fn unused_address_family_of_a_seed_is_not_missing() {
+        let [one, two, of_v6] = ["10.0.0.1:1", "10.0.0.2:1", "[fd00::1]:1"]
+            .map(|text| text.parse::<SocketAddr>().unwrap());
+        let addresses = BTreeSet::from([one, two, of_v6]);
+
+        assert_eq!(
+            missing_addresses(&addresses, |address| *address == one),
+            [two]
+        );
+        assert_eq!(missing_addresses(&addresses, |_| false), [one, two, of_v6]);
     }
 }

@@ -32,7 +32,7 @@ use weft_transport::{
     streams::{AllocatorGuard, Service},
 };
 
-use self::findings::{SeedAnswer, SeedFindings};
+use self::findings::{SeedAnswer, SeedFindings, missing_addresses};
 use crate::{
     config::Seed,
     known_members::{self, ANSWER_WITHIN, CONCURRENT_REQUESTS_MAX, MemberSearch},
@@ -456,22 +456,25 @@ impl SeedCheck for SeedSearch {
             }
             seeds.extend(remembered.iter().copied().map(seed_at));
             self.round(&seeds, RoundGoal::Answers).await?;
-            let mut missing = self.findings().unresolved();
-            let mut addresses = self.findings().seeds_with(&[
-                SeedAnswer::Refused,
-                SeedAnswer::Silent,
-                SeedAnswer::Stranger,
-                SeedAnswer::Rejected,
-            ]);
-            addresses.extend(remembered);
-            for address in addresses {
-                if !self.search.handle.has_live_member_at(address).await?
-                    && !self.search.advertised.reaches_this_daemon(address)
-                {
-                    missing.push(address.to_string());
-                }
-            }
-            Ok(missing)
+            let live = self.search.handle.live_members().await?;
+            let findings = self.findings();
+            let is_member = |address: &SocketAddr| {
+                live.iter().any(|(_, member)| member == address)
+                    || self.search.advertised.reaches_this_daemon(*address)
+                    || findings.is_member_at(*address)
+            };
+            let mut missing = BTreeSet::from_iter(findings.unresolved());
+            let addresses = findings
+                .resolved
+                .values()
+                .flat_map(|addresses| missing_addresses(addresses, is_member));
+            remembered.retain(|address| !is_member(address));
+            missing.extend(
+                addresses
+                    .chain(remembered)
+                    .map(|address| address.to_string()),
+            );
+            Ok(Vec::from_iter(missing))
         })
     }
 }

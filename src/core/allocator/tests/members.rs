@@ -45,3 +45,22 @@ fn batch_admission_skips_nodes_that_cannot_be_admitted() {
     assert_eq!(outcome, Ok(ActionResult::Done));
     assert_eq!(together.each_ref().map(is_in), [true, false, true]);
 }
+
+#[test]
+fn state_without_keys_has_no_token_and_keeps_its_founding_id() {
+    let id = FoundingId::from_bytes([7; 8]).unwrap();
+    let action = Action::genesis_without_keys(id, NodeId(1), name("n1"));
+    let mut state = Allocator::default();
+
+    state
+        .apply(&Proposal {
+            at: Hlc(1),
+            request: 1,
+            action,
+        })
+        .unwrap();
+
+    let state = Allocator::restore(&state.snapshot()).unwrap();
+    assert_eq!(state.founding(), Some(id));
+    assert!(state.token_secret().is_none() && state.ca().is_none() && state.ring().is_none());
+}
