@@ -397,10 +397,6 @@ impl Daemon {
         daemon.search_members(seeds, dialer.clone(), unchecked, refusals);
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed, last_others);
-        daemon.spawn(stale::release_replaced_hosts(
-            daemon.handle.clone(),
-            dialer.clone(),
-        ));
         if embedding.is_none() {
             daemon.spawn_tasks_of_process();
         }

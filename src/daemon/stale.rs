@@ -1,22 +1,14 @@
 //! Connects the [stale entries](weft_core::stale) of the node with its overlay driver, which sends their echoes.
 
-use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 
-use futures_util::future::join_all;
-use tokio::time::sleep;
 use weft_core::{model::NodeId, stale::AwayMember};
 use weft_driver::{EchoSender, Overlay};
 use weft_store::Store;
-use weft_transport::{
-    Handle, MemberView, Stopped,
-    streams::{Dialer, StreamError},
-};
+use weft_transport::{Handle, Stopped};
 
 use super::{DaemonError, entry_journal::EntryJournal};
 use crate::config::Config;
-
-/// Interval at which the address of a member with stale entries is checked.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Lets the node keep stale entries. If its previous run has left endpoints, it begins with the entries of that run.
 pub(super) async fn start(
@@ -56,43 +48,6 @@ pub(super) async fn send_echoes(
         }
         log_changes(&mut answering, &exchange.away);
         overlay.set_away(nodes(&exchange.away)).await;
-    }
-}
-
-/// Releases the stale entries of a member when another node answers at its address. That node may belong to another allocator or
-/// cluster, and have a network with the same VNI and addresses.
-pub(super) async fn release_replaced_hosts(
-    handle: Handle,
-    dialer: Dialer,
-) -> Result<Infallible, Stopped> {
-    let is_replaced = async |member: &MemberView| {
-        // In another site, a private address may be that of any node.
-        if dialer.route(member.node, member.addr) != Some(member.addr) {
-            return false;
-        }
-        match dialer.tls().node_at(member.addr, CHECK_EVERY).await {
-            Ok(there) => there != member.node,
-            Err(error) => matches!(error, StreamError::ForeignCluster { .. }),
-        }
-    };
-    loop {
-        let away = nodes(&handle.away_members().await?);
-        if away.is_empty() {
-            handle.until_echoes_due(false).await?;
-        } else {
-            let mut members = handle.members().await?;
-            members.retain(|member| away.contains(&member.node));
-            let replaced = join_all(Vec::from_iter(members.iter().map(&is_replaced))).await;
-            for (member, _) in members
-                .iter()
-                .zip(replaced)
-                .filter(|(_, is_replaced)| *is_replaced)
-            {
-                tracing::info!(node = %member.node, address = %member.addr, "another node has the address of a member that is down, releasing its routes and names");
-                handle.release_stale(member.node).await?;
-            }
-        }
-        sleep(CHECK_EVERY).await;
     }
 }
 

@@ -66,12 +66,6 @@ impl Handle {
         .await
     }
 
-    /// See [`Node::release_stale`](crate::core::node::Node::release_stale).
-    pub async fn release_stale(&self, member: NodeId) -> Result<(), Stopped> {
-        self.ask(move |node, now| node.release_stale(now, member))
-            .await
-    }
-
     /// Waits until [`StaleEntries::is_used`].
     pub async fn until_stale_entries_used(&self) -> Result<(), Stopped> {
         let mut work = self.stale.clone();

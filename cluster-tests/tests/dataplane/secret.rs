@@ -62,24 +62,21 @@ async fn packets_of_one_allocator_never_reach_the_same_vni_and_subnet_of_another
     })
     .await?;
 
-    for receiver in [successor.endpoint(), stranger.endpoint()] {
-        let capture = Capture::start(&receiver.namespace, "any").await?;
-        let socket = udp_in(sender.endpoint().namespace.clone(), "0.0.0.0:0".parse()?)?;
-        for _ in 0..20 {
-            // The kernel may know that no endpoint has this address.
-            let _ = socket.send_to(b"hello", (receiver.address, 7)).await;
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        let has_arrived = capture
-            .contains(sender.endpoint().address.into(), receiver.address.into())
-            .await?;
-        ensure!(!has_arrived, "{} has received a packet", receiver.label);
+    // The first pair shows that the capture sees such packets.
+    ensure!(arrives(&stranger, &successor).await?);
+    for (from, to) in [
+        (&sender, &successor),
+        (&sender, &stranger),
+        (&stranger, &sender),
+    ] {
+        ensure!(
+            !arrives(from, to).await?,
+            "{} reaches {}",
+            from.endpoint().label,
+            to.endpoint().label
+        );
     }
-    ensure!(
-        !sender.resolves(&successor).await?
-            && !sender.resolves(&former).await?
-            && !stranger.resolves(&sender).await?
-    );
+    ensure!(!sender.resolves(&successor).await? && !stranger.resolves(&sender).await?);
     cluster.stop_quietly();
     Ok(())
 }
@@ -117,6 +114,19 @@ async fn preshared_keys_rotate_by_a_timer() -> anyhow::Result<()> {
     })
     .await?;
     cluster.end().await
+}
+
+async fn arrives(from: &Sandbox, to: &Sandbox) -> anyhow::Result<bool> {
+    let capture = Capture::start(&to.endpoint().namespace, "any").await?;
+    let socket = udp_in(from.endpoint().namespace.clone(), "0.0.0.0:0".parse()?)?;
+    for _ in 0..20 {
+        // The kernel may know that no endpoint has this address.
+        let _ = socket.send_to(b"hello", (to.endpoint().address, 7)).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    capture
+        .contains(from.endpoint().address.into(), to.endpoint().address.into())
+        .await
 }
 
 async fn join(cluster: &Cluster, at: usize, name: &str, address: &str) -> anyhow::Result<Sandbox> {

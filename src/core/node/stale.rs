@@ -62,9 +62,7 @@ impl Node {
     }
 
     /// Releases the entries of a member that has left or was removed, also those that a pending change hides.
-    /// Releases the stale entries of a member at once.
-    #[doc(hidden)]
-    pub fn release_stale(&mut self, now: Now, node: NodeId) {
+    pub(super) fn release_stale(&mut self, now: Now, node: NodeId) {
         self.record_changes(now);
         self.stale.release(node);
         self.record_changes(now);
