@@ -252,9 +252,9 @@ impl AllocatorStart {
     async fn until_permitted(&self) -> Result<Option<String>, Stopped> {
         let own = self.context.node();
         let deadline = Instant::now() + PERMIT_FOR + ANSWER_WITHIN;
+        let mut members = BTreeMap::from_iter(self.handle.live_members().await?);
+        members.retain(|node, _| !node.is_ephemeral() && *node != own);
         while !self.context.has_allocator() {
-            let mut members = BTreeMap::from_iter(self.handle.live_members().await?);
-            members.retain(|node, _| !node.is_ephemeral() && *node != own);
             let ask = |(node, address)| {
                 self.cluster.ask::<bool>(
                     node,
@@ -267,11 +267,16 @@ impl AllocatorStart {
                 .iter()
                 .map(|(node, address)| (*node, Some((*node, *address))));
             let answers = answered(ask_all(Vec::from_iter(nodes), RequestLoad::Report, ask).await);
+            if answers.len() < members.len() {
+                members.retain(|node, _| !answers.contains_key(node));
+                return Ok(Some(format!(
+                    "no member answers at {}",
+                    list(members.values())
+                )));
+            }
             let lowest = answers.first_key_value().filter(|(node, _)| **node < own);
             if lowest.map_or_else(|| self.permit(own), |(_, is_permitted)| *is_permitted) {
-                members.retain(|node, _| !answers.contains_key(node));
-                return Ok((!members.is_empty())
-                    .then(|| format!("the member at {} does not answer", list(members.values()))));
+                break;
             }
             if Instant::now() >= deadline {
                 return Ok(Some("another member is starting an allocator".to_owned()));
@@ -346,7 +351,9 @@ impl AllocatorStart {
     }
 
     async fn until_leader_is_known(&self) -> Result<(), ControllerError> {
-        while self.handle.rows(LEADER).await?.is_empty() {
+        // The leader has its report about the voters a moment later.
+        let lacks_report = || self.raft.voters_wait().is_none();
+        while self.handle.rows(LEADER).await?.is_empty() || lacks_report() {
             sleep(CHECK_EVERY).await;
         }
         self.context
