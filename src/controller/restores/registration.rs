@@ -2,13 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use weft_core::{
-    allocator::{Action, AllocatorError},
-    model::NodeId,
-};
+use weft_core::allocator::{Action, AllocatorError};
 use weft_transport::trust::{NodeKey, key_digest};
 
-use super::{ANSWER_WITHIN, Restores};
+use super::Restores;
 use crate::{ControllerError, context::propose};
 
 impl Restores {
@@ -39,7 +36,7 @@ impl Restores {
         let mut registered = self.context.registered_names().await?.into_iter();
         if let Some((holder, _)) = registered.find(|(_, other)| *other == name) {
             let replaces = self.replaces.load(Ordering::Relaxed);
-            if !replaces || self.may_be_alive(holder).await? {
+            if !replaces || self.trust.joins.may_be_alive(holder).await? {
                 let if_gone = if replaces {
                     "this node replaces it".to_owned()
                 } else {
@@ -66,19 +63,6 @@ impl Restores {
         propose(&self.raft, admission).await?;
         tracing::info!("registered with the allocator");
         self.until_fresh().await
-    }
-
-    async fn may_be_alive(&self, node: NodeId) -> Result<bool, ControllerError> {
-        let members = self.handle.members().await?;
-        let Some(member) = members.iter().find(|member| member.node == node) else {
-            return Ok(false);
-        };
-        Ok(member.state.is_alive()
-            || self
-                .tls
-                .node_at(member.addr, ANSWER_WITHIN)
-                .await
-                .is_ok_and(|there| there == node))
     }
 
     /// Admits this node, which joined after the backup. Its certificate proves that.

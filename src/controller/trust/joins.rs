@@ -27,7 +27,7 @@ use weft_core::{
 };
 use weft_raft::Raft;
 use weft_transport::{
-    Handle,
+    Handle, Stopped,
     join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
     streams::{Caller, Dialer, Service, Tls},
     trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
@@ -236,16 +236,20 @@ impl JoinService {
         let Some(former) = named.filter(|node| *node != request.node) else {
             return Ok(());
         };
+        let may_be_alive = async || {
+            let answer = self.may_be_alive(former).await;
+            answer.map_err(|_stopped| JoinRefusal::NoLeader)
+        };
         if !request.replaces() {
             // A program without a data directory has started again. In all other cases, the admission refuses the name.
-            if former.is_ephemeral() && !self.may_be_alive(former).await? {
+            if former.is_ephemeral() && !may_be_alive().await? {
                 propose(&self.raft, Action::RemoveMember { node: former })
                     .await
                     .map_err(refusal)?;
             }
             return Ok(());
         }
-        if self.may_be_alive(former).await? {
+        if may_be_alive().await? {
             let name = request.name.clone();
             return Err(JoinRefusal::NotDown { name });
         }
@@ -259,9 +263,9 @@ impl JoinService {
         }
     }
 
-    async fn may_be_alive(&self, node: NodeId) -> Result<bool, JoinRefusal> {
-        let members = self.handle.members().await;
-        let members = members.map_err(|_stopped| JoinRefusal::NoLeader)?;
+    /// Returns whether a node that is to be replaced could still run.
+    pub(crate) async fn may_be_alive(&self, node: NodeId) -> Result<bool, Stopped> {
+        let members = self.handle.members().await?;
         let Some(member) = members.iter().find(|member| member.node == node) else {
             // An ephemeral node may be between its admission and its first datagram.
             return Ok(node.is_ephemeral());
