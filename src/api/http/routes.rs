@@ -369,7 +369,11 @@ pub(super) async fn leave(
     }
     let has_successor = api.controller.members.has_other_candidate().await?;
     if !requested.force && !has_successor && status.raft.voters.contains(&status.node) {
-        let message = "this node has a vote, and no other live member has a data directory: add one first, or use --force, after which the cluster has no leader until a backup is restored";
+        let message = if status.raft.voters.len() > 1 {
+            "this node has a vote, and the other voters are down: start them first, or use --force, which can leave the cluster without a leader"
+        } else {
+            "this node has a vote, and no other live member has a data directory: add one first, or use --force, after which the cluster has no leader until a backup is restored"
+        };
         return Err(Failure::new(Code::LastMember, message));
     }
     // The release of the vote waits for a leader.

@@ -188,11 +188,11 @@ impl NodeDoctor {
             .filter(|(node, _)| members.get(node).is_some_and(|member| !member.is_away()));
         let down: Vec<AbsentMember> = down.map(|(_, member)| member.clone()).collect();
         let leader = self.raft.leader().and_then(|leader| members.get(&leader));
-        let mut findings = absence::findings(
-            &down,
-            &present,
-            leader.is_some_and(|leader| leader.is_alive()),
-        );
+        // `weft node rm` refuses a member that is not registered with the allocator.
+        let registered = self.context.registered_names().await?;
+        let can_remove = leader.is_some_and(|leader| leader.is_alive())
+            && absent.iter().all(|(node, _)| registered.contains_key(node));
+        let mut findings = absence::findings(&down, &present, can_remove);
         findings.extend(self.address_findings(members).await?);
         let failures = failures.into_iter().flatten().collect();
         Ok(ClusterOverview {
