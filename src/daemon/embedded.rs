@@ -272,11 +272,6 @@ impl EmbeddedDaemon {
 
     /// Lets a node join as a new member, after the others have removed it during a partition or a pause.
     fn prepare_next_join(&mut self) -> Result<ControlFlow<()>, DaemonError> {
-        if !self.store.endpoints()?.is_empty() {
-            let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start a new node";
-            return Err(Failure::new(Code::Removed, message).into());
-        }
-        tracing::warn!("this node was removed from the cluster, joining again with a new id");
         let own = self.store.identity()?.map(|identity| identity.node);
         let mut members = known_members::remembered(&self.store)?;
         members.retain(|member| {
@@ -294,7 +289,10 @@ impl EmbeddedDaemon {
             .cloned()
             .chain(known)
             .collect();
-        self.store.clear_membership()?;
+        if !member::renew_id(&self.store)? {
+            let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start a new node";
+            return Err(Failure::new(Code::Removed, message).into());
+        }
         Ok(ControlFlow::Continue(()))
     }
 

@@ -100,14 +100,7 @@ impl SecretStart {
 
     /// Gives a node without a data directory a new id after its removal. Returns `false` if it has one, or has lost endpoints.
     pub fn renew_id(&self) -> Result<bool, DaemonError> {
-        let Some(store) = &self.memory else {
-            return Ok(false);
-        };
-        let has_endpoints = !store.endpoints()?.is_empty();
-        if !has_endpoints {
-            store.clear_membership()?;
-        }
-        Ok(!has_endpoints)
+        self.memory.as_ref().map_or(Ok(false), member::renew_id)
     }
 }
 

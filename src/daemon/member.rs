@@ -494,3 +494,14 @@ fn advertised(config: &Config, listening: SocketAddr) -> SocketAddr {
         None => listening,
     }
 }
+
+/// Lets a node without a data directory start with a new id after its removal. Returns `false` if it has endpoints, which have lost
+/// their addresses.
+pub(crate) fn renew_id(store: &Store) -> Result<bool, DaemonError> {
+    if !store.endpoints()?.is_empty() {
+        return Ok(false);
+    }
+    tracing::warn!("this node was removed from the cluster, joining again with a new id");
+    store.clear_membership()?;
+    Ok(true)
+}

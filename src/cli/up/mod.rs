@@ -156,9 +156,6 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
             // Its error is the removal, with the remedy for a data directory.
             let _removed = daemon.stop(ExitReason::Removed).await;
             if secret.as_ref().map(SecretStart::renew_id).transpose()? == Some(true) {
-                tracing::warn!(
-                    "this node was removed from the cluster, joining again with a new id"
-                );
                 continue;
             }
             let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start it again";
