@@ -136,6 +136,7 @@ fn show_removed(removed: &RemovedMember) -> String {
     } else {
         ""
     };
+    // A removal retires the keys, unless the cluster has a secret.
     let keys = if removed.keys.retired {
         show_rotated(&removed.keys)
     } else {

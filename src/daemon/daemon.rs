@@ -252,7 +252,7 @@ impl Daemon {
         let tcp = tcp.map_err(anyhow::Error::from)?;
         if has_secret {
             handle
-                .use_shared_secret()
+                .start_without_admission()
                 .await
                 .map_err(anyhow::Error::from)?;
         } else if is_new && remembered.is_empty() {

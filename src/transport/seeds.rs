@@ -13,7 +13,7 @@ use crate::core::{
 impl Handle {
     /// Prepares the node of a cluster with a shared secret: it carries the built-in network, and begins its search.
     #[doc(hidden)]
-    pub async fn use_shared_secret(&self) -> Result<(), PutError> {
+    pub async fn start_without_admission(&self) -> Result<(), PutError> {
         self.begin_search().await?;
         self.attach_listed(NetworkId::BUILT_IN).await
     }

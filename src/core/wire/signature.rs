@@ -66,7 +66,8 @@ impl Signer for Unsigned {
 
 /// The signer of a cluster with a shared secret. Each member could sign as any other one there, so it makes only checksums.
 ///
-/// It signs only for its own node and for the cluster. Otherwise a node would vouch for a log of another owner of which it has only a part.
+/// It signs only for its own node and for the cluster. Otherwise a node would vouch for a log of another owner of which it has
+/// only a part.
 #[derive(Clone, Copy, Debug)]
 #[doc(hidden)]
 pub struct ChecksumSigner(NodeId);

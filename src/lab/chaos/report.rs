@@ -51,7 +51,7 @@ pub(super) struct ChaosReport {
     pub(super) ended_early: Option<String>,
     /// Whether the clients ran, and not a command of the user.
     pub(super) has_clients: bool,
-    /// Whether the cluster was formed from a secret. It then has only tables.
+    /// Whether the cluster was formed from a secret.
     pub(super) has_secret: bool,
     /// Whether it has an allocator, and so networks.
     pub(super) has_allocator: bool,
