@@ -118,6 +118,18 @@ impl Cluster {
         Self::start_on_with(program, underlay, count, Profile::Lan).await
     }
 
+    /// As [`Self::start_on`], from a secret and with an allocator.
+    pub async fn start_with_secret_on(
+        program: &str,
+        underlay: Underlay,
+        count: usize,
+    ) -> anyhow::Result<Self> {
+        let mut cluster = Self::empty_on(program, underlay)?;
+        cluster.use_secret();
+        cluster.fill(count).await?;
+        Ok(cluster)
+    }
+
     /// As [`Self::start_on`], with the given failure detector profile.
     pub async fn start_on_with(
         program: &str,

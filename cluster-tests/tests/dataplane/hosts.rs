@@ -135,7 +135,7 @@ async fn member_reaches_containers_and_stays_isolated() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip, curl, D-Bus and the programs of .ci/tools"]
 async fn resolved_prometheus_and_traefik_find_containers_of_other_hosts() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    let mut cluster = Cluster::start_with_secret_on(WEFT, Underlay::create(2)?, 2).await?;
     cluster[0].stop().await?;
     cluster[0].set("WEFT_METRICS", "127.0.0.1:9341");
     let net = format!("--net={}", cluster.underlay()?.host(0).path().display());

@@ -124,7 +124,7 @@ async fn service_reaches_its_ready_backends_in_an_encrypted_network() -> anyhow:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip, nft and busybox"]
 async fn service_from_labels_has_no_backend_of_another_project() -> anyhow::Result<()> {
-    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    let cluster = Cluster::start_with_secret_on(WEFT, Underlay::create(2)?, 2).await?;
     create_network(&cluster, "").await?;
     let shop = Backend::start(&cluster[0], "shop").await?;
     let admin = Backend::start(&cluster[1], "admin").await?;

@@ -70,5 +70,19 @@ async fn hosts_with_one_configuration_run_the_example_also_after_a_reboot() -> a
             try_join_all(hosts.iter_mut().map(SystemdHost::complete_reboot)).await?;
         }
     }
+
+    // The steps by which a host gives up its allocator leave no network in Docker.
+    hosts[2].shell("weft leave --force", &[]).await?;
+    hosts[2].until("! systemctl is-active weft").await?;
+    let left = hosts[2]
+        .shell("docker network ls --quiet --filter driver=weft", &[])
+        .await?;
+    ensure!(left.trim().is_empty(), "{left}");
+    hosts[2]
+        .shell("rm -r /var/lib/weft/*; systemctl start weft", &[])
+        .await?;
+    hosts[2].until("weft status --check").await?;
+    let page = hosts[2].shell(request, &[]).await?;
+    ensure!(page.ends_with(blocks(example, "text")[0]), "{page}");
     Ok(())
 }

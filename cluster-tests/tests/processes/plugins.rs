@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Node, Observation, Plugin, Profile, python, until};
+use cluster_tests::cluster::{Cluster, Node, Observation, Plugin, Profile, SECRET, python, until};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use weft::{
@@ -73,7 +73,7 @@ async fn plugin_entries_are_replicated_and_removed_with_endpoint_and_node() -> a
 #[ignore = "needs python3"]
 async fn restarted_plugin_continues_from_its_stored_position() -> anyhow::Result<()> {
     let python = python()?;
-    let cluster = Cluster::start(WEFT, 2).await?;
+    let cluster = Cluster::start_with_env(WEFT, 2, &[("WEFT_SECRET", SECRET)]).await?;
     let near = Wire::start(&python, &cluster[0], false).await?;
     let far = Wire::start(&python, &cluster[1], true).await?;
     create_network(&cluster).await?;

@@ -146,28 +146,12 @@ async fn secret_is_replaced_without_an_outage_and_the_old_one_stays_out() -> any
         succeed(&cluster[at], &format!("table put _cluster t {at} v")).await?;
     }
 
-    for list in [
-        format!("{OLD},{NEW}"),
-        format!("{NEW},{OLD}"),
-        NEW.to_owned(),
-    ] {
-        for at in 0..2 {
-            cluster[at].stop().await?;
-            cluster[at].set("WEFT_SECRET", &list);
-            cluster[at].start()?;
-            cluster[at].until_ready().await?;
-
-            assert_eq!(
-                cluster[at].client().entries("_cluster", "t").await?.len(),
-                2
-            );
-            succeed(
-                &cluster[at],
-                &format!("table put _cluster t {at} w --wait --min-nodes 1"),
-            )
-            .await?;
-        }
-    }
+    replace_secret(&mut cluster, async |node, at| {
+        assert_eq!(node.client().entries("_cluster", "t").await?.len(), 2);
+        let put = format!("table put _cluster t {at} w --wait --min-nodes 1");
+        succeed(node, &put).await.map(drop)
+    })
+    .await?;
 
     cluster[2].start()?;
     until_fault(&cluster[2], "has another secret").await?;
@@ -408,6 +392,23 @@ pub(crate) fn replicas(count: usize) -> anyhow::Result<Cluster> {
         cluster[at].set("WEFT_JOIN", &seeds.join(","));
     }
     Ok(cluster)
+}
+
+/// Moves the first two nodes from the old secret to the new one, and checks each after each of its restarts.
+pub(crate) async fn replace_secret(
+    cluster: &mut Cluster,
+    check: impl AsyncFn(&Node, usize) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    for list in [&format!("{OLD},{NEW}"), &format!("{NEW},{OLD}"), NEW] {
+        for at in 0..2 {
+            cluster[at].stop().await?;
+            cluster[at].set("WEFT_SECRET", list);
+            cluster[at].start()?;
+            cluster[at].until_ready().await?;
+            check(&cluster[at], at).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until all running nodes see each other, and have this number of entries.

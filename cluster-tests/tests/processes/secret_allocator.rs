@@ -1,7 +1,7 @@
 //! The allocator in a cluster that was formed from a secret.
 
 use anyhow::Context;
-use cluster_tests::cluster::{CheckedWatch, Cluster, Node, Observation, until};
+use cluster_tests::cluster::{CheckedWatch, Cluster, Node, Observation, Profile, Underlay, until};
 use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
 use weft::{
@@ -10,7 +10,8 @@ use weft::{
 };
 
 use crate::{
-    secret::{NEW, OLD, replicas, until_entries, until_fault},
+    WEFT,
+    secret::{NEW, replace_secret, replicas, until_entries, until_fault},
     tables::succeed,
 };
 
@@ -222,6 +223,13 @@ async fn lost_quorum_stops_only_allocations() -> anyhow::Result<()> {
         ))
     })
     .await?;
+    until("the new node lists the registered members", async || {
+        let members = cluster[4].client().status().await?.members;
+        Ok(Observation::when(members.down == 2, || {
+            format!("{members:?}")
+        }))
+    })
+    .await?;
     assert_eq!(
         cluster[3].run_line("network create other").await?.code,
         Some(6)
@@ -231,6 +239,10 @@ async fn lost_quorum_stops_only_allocations() -> anyhow::Result<()> {
     assert!(cluster[3].run_line("status --check").await?.done().is_err());
     succeed(&cluster[4], "leave").await?;
     assert!(cluster[4].until_ended().await?.success());
+    cluster[2]
+        .run_line("leave")
+        .await?
+        .refused(5, &["the other voters are down"])?;
     start(&mut cluster, &[0]).await?;
     cluster.create_network(3, "other").await?;
     cluster.end().await
@@ -381,6 +393,53 @@ async fn survivor_recovers_the_allocator_and_a_new_host_replaces_its_namesake() 
 
 #[tokio::test]
 #[ignore = "slow; .ci/run runs it"]
+async fn running_namesake_is_not_replaced() -> anyhow::Result<()> {
+    let mut cluster = replicas(3)?;
+    start(&mut cluster, &[0, 1]).await?;
+    succeed(&cluster[0], &format!("{START} --force")).await?;
+    cluster.create_network(0, "app").await?;
+    cluster.create_endpoint(1, "app", "first").await?;
+
+    cluster[2].set("WEFT_REPLACE", "true");
+    let namesake = cluster[2].up_as("n2");
+    cluster[2].start_as(namesake)?;
+
+    until_fault(&cluster[2], "another node is registered as n2").await?;
+    cluster.create_endpoint(1, "app", "second").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn removal_is_not_advised_for_a_member_that_never_registered() -> anyhow::Result<()> {
+    let mut cluster = Cluster::on(WEFT, Profile::Lan, Underlay::create(2)?)?;
+    cluster.use_secret();
+    for at in 0..2 {
+        cluster.add()?;
+    }
+    cluster[0].start()?;
+    cluster[0].until_ready().await?;
+    cluster.join_at(1, 0).await?;
+    cluster.until_members(2).await?;
+    cluster.underlay()?.plug(1, false)?;
+    until("the member is down", async || {
+        let members = cluster[0].client().status().await?.members;
+        Ok(Observation::when(members.down == 1, String::new))
+    })
+    .await?;
+
+    succeed(&cluster[0], &format!("{START} --force")).await?;
+
+    let shown = cluster[0].run_line("status --all").await?.stdout;
+    assert!(
+        shown.contains("n2 (its host does not answer)") && !shown.contains("node rm"),
+        "{shown}"
+    );
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn new_node_gets_the_networks_after_the_secret_was_replaced() -> anyhow::Result<()> {
     let mut cluster = replicas(4)?;
     start(&mut cluster, &[0, 1]).await?;
@@ -388,18 +447,11 @@ async fn new_node_gets_the_networks_after_the_secret_was_replaced() -> anyhow::R
     cluster.create_network(0, "app").await?;
     cluster.create_endpoint(1, "app", "kept").await?;
 
-    for list in [
-        format!("{OLD},{NEW}"),
-        format!("{NEW},{OLD}"),
-        NEW.to_owned(),
-    ] {
-        for at in 0..2 {
-            cluster[at].stop().await?;
-            cluster[at].set("WEFT_SECRET", &list);
-            start(&mut cluster, &[at]).await?;
-            assert_eq!(cluster[at].client().endpoints(Some("app")).await?.len(), 1);
-        }
-    }
+    replace_secret(&mut cluster, async |node, _| {
+        assert_eq!(node.client().endpoints(Some("app")).await?.len(), 1);
+        Ok(())
+    })
+    .await?;
 
     cluster[2].set("WEFT_SECRET", NEW);
     start(&mut cluster, &[2, 3]).await?;

@@ -109,7 +109,12 @@ impl PolicyLab {
     }
 
     async fn start(seed: u64) -> anyhow::Result<Self> {
-        let cluster = Cluster::start_on(WEFT, Underlay::create(NODES as u8)?, NODES).await?;
+        let underlay = Underlay::create(NODES as u8)?;
+        let cluster = if seed % 3 == 1 {
+            Cluster::start_with_secret_on(WEFT, underlay, NODES).await?
+        } else {
+            Cluster::start_on(WEFT, underlay, NODES).await?
+        };
         let encryption = ["", "--encrypted"][seed as usize % 2];
         let options = format!("--ipv6 -o weft.policy=enforce {encryption}");
         create_network(&cluster, &options).await?;

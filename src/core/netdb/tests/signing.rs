@@ -5,8 +5,11 @@ use std::{cell::Cell, sync::Arc, time::Duration};
 use super::net::{APP, TestNetwork};
 use crate::{
     model::{NetworkId, NodeId},
-    netdb::logs::IDENTITY_TABLE,
-    wire::signature::{PublicKey, Signature, Signer, hash},
+    netdb::{
+        logs::{IDENTITY_TABLE, LogUpdate},
+        write::CLUSTER_LOG,
+    },
+    wire::signature::{ChecksumSigner, PublicKey, Signature, Signer, hash},
 };
 
 /// Signs for one node, and accepts the published identities of others.
@@ -159,4 +162,22 @@ fn writes_of_a_node_that_does_not_become_ready_are_sent_after_a_while() {
     net.run(Duration::from_millis(5_010));
 
     assert!(net.seen(1, "web").is_some());
+}
+
+#[test]
+fn only_a_node_with_the_raft_log_signs_the_cluster_log_with_a_checksum() {
+    let mut net = TestNetwork::signed(1, |node| Arc::new(ChecksumSigner::new(node)));
+    let db = net.dbs.get_mut(&1).unwrap();
+    let update = LogUpdate {
+        entries: &[],
+        through: 1,
+        floor: 0,
+        kept: None,
+    };
+    db.store.apply_update(CLUSTER_LOG, &update).unwrap();
+    assert!(db.store.signed_head(&CLUSTER_LOG).is_none());
+
+    db.handle_cluster_log(net.now, &[], 0, 2);
+
+    assert!(db.store.signed_head(&CLUSTER_LOG).is_some());
 }

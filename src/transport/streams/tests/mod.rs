@@ -18,6 +18,7 @@ use crate::{
     core::{
         model::{NodeId, UnixMillis},
         node::ClockComparison,
+        wire::founding::Founding,
     },
     trust::{Credentials, TrustError},
 };
@@ -54,6 +55,21 @@ async fn caller_without_certificate_may_only_join() {
 
     assert_eq!(joined.unwrap(), "None");
     until(|| refused(&server, CloseReason::CertificateNeeded) == 3).await;
+}
+
+#[tokio::test]
+async fn caller_without_certificate_may_not_join_a_cluster_with_a_secret() {
+    let cluster = Cluster::new(1);
+    let tls = cluster.tls(2).with_shared_secret(&Founding::default());
+    let answer = FnHandler(|_, _, _| Ok(Bytes::new()));
+    let server = Listening::start(tls, answer, Limits::default()).await;
+
+    let joined = anonymous(&cluster, server.addr, Service::Join).await;
+
+    assert!(
+        matches!(joined, Err(StreamError::NotOffered { .. })),
+        "{joined:?}"
+    );
 }
 
 #[tokio::test]
