@@ -84,6 +84,23 @@ pub enum StoreError {
     },
 }
 
+impl StoreError {
+    /// Returns the error of a commit that may be on the disk. It is no refusal, whatever its cause.
+    pub(super) fn with_unknown_outcome(&self, path: PathBuf) -> Self {
+        let cause = if let Self::Io { reason, .. } = self {
+            reason.to_string()
+        } else if matches!(self, Self::Full { .. }) {
+            "the disk is full".to_owned()
+        } else {
+            "the file is not writable".to_owned()
+        };
+        let reason = io::Error::other(format!(
+            "{cause}; the outcome is unknown: the change may take effect at the next start, so repeat or undo it"
+        ));
+        Self::Io { path, reason }
+    }
+}
+
 /// A database error without the path of the file.
 #[derive(Debug)]
 pub enum StorageFault {

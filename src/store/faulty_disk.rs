@@ -105,7 +105,16 @@ impl FaultyDisk {
         match &mut state.room {
             None => {}
             Some(left) if *left >= len => *left -= len,
-            Some(_) => return Err(io::ErrorKind::StorageFull.into()),
+            Some(left) => {
+                // As on Linux, the bytes that fit are written.
+                if let DiskChange::Write(offset, mut data) = change {
+                    data.truncate(usize::try_from(std::mem::take(left)).unwrap());
+                    let part = DiskChange::Write(offset, data);
+                    apply(&mut state.cached, &part);
+                    state.pending.push(part);
+                }
+                return Err(io::ErrorKind::StorageFull.into());
+            }
         }
         apply(&mut state.cached, &change);
         state.pending.push(change);
@@ -121,6 +130,10 @@ impl StorageMedium for FaultyDisk {
     fn open_read_only(&self) -> Result<Database, DatabaseError> {
         let copy = Self::with_content(self.state().cached.clone());
         Database::builder().create_with_backend(copy)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.sync_data()
     }
 
     fn discard_cache(&self) -> io::Result<()> {

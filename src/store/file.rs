@@ -1,6 +1,7 @@
 //! The data file: creation, lock, transactions, and reopening after a failed write.
 
 use std::{
+    cell::Cell,
     fmt,
     fs::{self, File, OpenOptions, TryLockError},
     io::{self, Read},
@@ -17,7 +18,7 @@ use redb::{
     Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable,
     TableDefinition, WriteTransaction,
 };
-use tracing_mutex::stdsync::RwLock;
+use tracing_mutex::stdsync::{Mutex, RwLock};
 
 use super::{
     error::{StorageFault, StoreError},
@@ -42,11 +43,16 @@ pub(super) const SHARED_SECRET: &str = "shared_secret";
 /// Single values by name: format, identity, start counter, members, labels.
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("weft_meta");
 
+/// The number of durable commits, which shows whether a failed one is on the disk. Earlier releases ignore it.
+const COMMITS: TableDefinition<'_, (), u64> = TableDefinition::new("weft_commits");
+
 /// The open database, with its lock.
 pub(super) struct DataFile {
     path: PathBuf,
     medium: Box<dyn StorageMedium>,
     opened: RwLock<DatabaseState>,
+    /// Locked from the start of a write until its outcome is known.
+    writing: Mutex<()>,
     /// Whether the last write failed because the disk is full.
     full: AtomicBool,
     /// Lock on the directory. The file itself may not exist yet when two daemons start.
@@ -127,6 +133,7 @@ impl DataFile {
             path,
             medium,
             opened: RwLock::new(DatabaseState::ReadWrite(database)),
+            writing: Mutex::default(),
             full: AtomicBool::new(false),
             _lock: Some(lock),
         })
@@ -141,6 +148,7 @@ impl DataFile {
             path: PathBuf::new(),
             medium: Box::new(MemoryMedium),
             opened: RwLock::new(DatabaseState::ReadWrite(database)),
+            writing: Mutex::default(),
             full: AtomicBool::new(false),
             _lock: None,
         };
@@ -159,21 +167,46 @@ impl DataFile {
         self.full.load(Ordering::Relaxed) && !self.medium.has_free_space()
     }
 
-    /// Runs `body` in a write transaction. On an error, no data is written.
+    /// Runs `body` in a write transaction. After [`StoreError::Io`] it may be on the disk, after any other error it is not.
     pub(super) fn write<T>(
         &self,
         durability: Durability,
         body: impl Fn(&WriteTransaction) -> Result<T, StorageFault>,
     ) -> Result<T, StoreError> {
-        let written = self.with(DatabaseAccess::Write, |database| {
+        let _only_writer = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_durable = matches!(durability, Durability::Immediate);
+        let failed_commit = Cell::new(None);
+        let mut written = self.with(DatabaseAccess::Write, |database| {
             let mut transaction = database.begin_write()?;
             transaction
                 .set_durability(durability)
                 .map_err(|error| StorageFault::Corrupt(error.to_string()))?;
+            // The body may delete the table.
+            let number = if is_durable {
+                commits(&transaction)? + 1
+            } else {
+                0
+            };
             let value = body(&transaction)?;
-            transaction.commit()?;
+            if is_durable {
+                transaction.open_table(COMMITS)?.insert((), number)?;
+            }
+            if let Err(error) = transaction.commit() {
+                failed_commit.set(is_durable.then_some((number, value)));
+                return Err(error.into());
+            }
             Ok(value)
         });
+        if let (Err(error), Some((number, value))) = (&written, failed_commit.take()) {
+            match self.is_on_disk(number) {
+                Ok(true) => written = Ok(value),
+                Ok(false) => {}
+                Err(unreadable) => {
+                    tracing::debug!(%unreadable, "cannot find the outcome of a failed commit");
+                    written = Err(error.with_unknown_outcome(self.path.clone()));
+                }
+            }
+        }
         match &written {
             Err(error @ StoreError::Full { .. }) => {
                 if !self.full.swap(true, Ordering::Relaxed) {
@@ -183,10 +216,26 @@ impl DataFile {
                     );
                 }
             }
-            Ok(_) if matches!(durability, Durability::Immediate) => self.clear_full(),
+            Ok(_) if is_durable => self.clear_full(),
             Ok(_) | Err(_) => {}
         }
         written
+    }
+
+    /// Returns whether a failed commit is on the disk. That happens if all but its last bytes were written, or only the sync has failed.
+    fn is_on_disk(&self, commit: u64) -> Result<bool, StoreError> {
+        {
+            let mut opened = self.opened.write().unwrap_or_else(PoisonError::into_inner);
+            *opened = DatabaseState::Closed;
+            // Otherwise the file may have pages that are only in the cache.
+            let synced = self.medium.sync().map_err(StorageFault::Io);
+            synced.map_err(|fault| fault.at(self.path.clone()))?;
+        }
+        self.read(|transaction| match transaction.open_table(COMMITS) {
+            Ok(table) => Ok(table.get(())?.is_some_and(|last| last.value() == commit)),
+            Err(redb::TableError::TableDoesNotExist(_)) => Ok(false),
+            Err(error) => Err(error.into()),
+        })
     }
 
     /// Ends the "full" state after a successful write, if there is enough space.
@@ -263,6 +312,11 @@ impl DataFile {
             opened => opened.map(DatabaseState::ReadWrite),
         }
     }
+}
+
+fn commits(transaction: &WriteTransaction) -> Result<u64, StorageFault> {
+    let table = transaction.open_table(COMMITS)?;
+    Ok(table.get(())?.map_or(0, |last| last.value()))
 }
 
 /// Creates the directory if necessary, and locks it.

@@ -28,6 +28,9 @@ pub(super) trait StorageMedium: Send + Sync {
     /// Opens it without writing to the file. The repair, and all other changes, stay in memory.
     fn open_read_only(&self) -> Result<Database, DatabaseError>;
 
+    /// Writes the cached pages to the disk.
+    fn sync(&self) -> io::Result<()>;
+
     /// Makes the next reads return what is on the disk. After a failed sync, Linux keeps the data in its page cache, marked as
     /// written.
     fn discard_cache(&self) -> io::Result<()>;
@@ -53,6 +56,10 @@ impl StorageMedium for DiskFile {
         builder.set_cache_size(CACHE_BYTES);
         builder.set_check_integrity_on_open(true);
         builder.create_with_backend(copy)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        File::open(&self.0)?.sync_data()
     }
 
     fn discard_cache(&self) -> io::Result<()> {
@@ -85,6 +92,10 @@ impl StorageMedium for MemoryMedium {
 
     fn open_read_only(&self) -> Result<Database, DatabaseError> {
         Err(io::Error::from(io::ErrorKind::Unsupported).into())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
     }
 
     fn discard_cache(&self) -> io::Result<()> {

@@ -491,12 +491,58 @@ fn writes_after_a_failed_sync_do_not_depend_on_lost_pages() {
             let disk = disk.after_power_cut(SurvivingWrites::None);
             let there = disk.store(directory.path()).unwrap().endpoints().unwrap();
             let ids: Vec<u128> = there.iter().map(|endpoint| endpoint.record.id.0).collect();
-            let is_there = |id: &u128| ids.contains(id);
-            assert!(
-                acknowledged.iter().all(is_there),
-                "{sync}, {kept:?}: {ids:?} instead of {acknowledged:?}"
-            );
+            assert_eq!(ids, acknowledged, "{sync}, {kept:?}");
         }
     }
-    assert!(failed >= 12, "{failed}");
+    // A commit that is on the disk despite its failed sync is acknowledged.
+    assert!(failed >= 6, "{failed}");
+}
+
+/// A commit is complete if the disk has room for all but the unused end of its last page.
+#[test]
+fn write_is_on_a_full_disk_exactly_if_it_was_acknowledged() {
+    let directory = directory();
+    drop(Store::open(directory.path()).unwrap());
+    let content = fs::read(file(&directory)).unwrap();
+    let mut large = endpoint(2, true);
+    large.entries.push(entry("large", &[7; 34_000]));
+    let mut outcomes = [0; 2];
+    for free in (0..140_000).step_by(4_096) {
+        let disk = FaultyDisk::with_content(content.clone());
+        let store = disk.store(directory.path()).unwrap();
+        // This also gives the file its size.
+        store.put_endpoint(&endpoint(1, true)).unwrap();
+
+        disk.set_free_space(Some(free));
+        let written = store.put_endpoint(&large);
+        let shown = store.endpoints().unwrap();
+        drop(store);
+
+        let disk = disk.after_power_cut(SurvivingWrites::All);
+        let stored = disk.store(directory.path()).unwrap().endpoints().unwrap();
+        assert!(
+            matches!(written, Ok(()) | Err(StoreError::Full { .. })),
+            "{free}: {written:?}"
+        );
+        assert_eq!(stored.len(), 1 + usize::from(written.is_ok()), "{free}");
+        assert_eq!(shown, stored, "{free}");
+        outcomes[usize::from(written.is_ok())] += 1;
+    }
+    assert!(!outcomes.contains(&0), "{outcomes:?}");
+}
+
+#[test]
+fn failed_commit_that_cannot_be_checked_has_an_unknown_outcome() {
+    let directory = directory();
+    drop(Store::open(directory.path()).unwrap());
+    let disk = FaultyDisk::with_content(fs::read(file(&directory)).unwrap());
+    let store = disk.store(directory.path()).unwrap();
+    disk.set_operations_until_power_failure(1);
+
+    let failed = store.put_endpoint(&endpoint(1, true)).unwrap_err();
+
+    assert!(
+        failed.to_string().contains("the outcome is unknown"),
+        "{failed}"
+    );
 }
