@@ -3,11 +3,12 @@
 use std::{
     sync::{
         LazyLock,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicI64, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use nix::time::ClockId;
 use rand::{
     SeedableRng, TryRng,
     rngs::{StdRng, SysRng},
@@ -48,6 +49,19 @@ impl Clock {
     pub(super) fn to_tokio(self, instant: Instant) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.start + instant.since_start())
     }
+}
+
+/// Reads a monotonic clock that also counts the time in which the host was suspended. Compare its values only with each other.
+#[doc(hidden)]
+pub fn boot_time() -> tokio::time::Instant {
+    static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
+    // In this order, a pause between the calls gives too small a difference, which is ignored.
+    let clocks = [ClockId::CLOCK_BOOTTIME, ClockId::CLOCK_MONOTONIC];
+    if let [Ok(boot), Ok(monotonic)] = clocks.map(|clock| clock.now().map(Duration::from)) {
+        let suspended = boot.saturating_sub(monotonic).as_millis() as u64;
+        SUSPENDED_MS.fetch_max(suspended, Ordering::Relaxed);
+    }
+    tokio::time::Instant::now() + Duration::from_millis(SUSPENDED_MS.load(Ordering::Relaxed))
 }
 
 /// Reads the wall clock. A time before 1970 is returned as 1970.

@@ -1,12 +1,60 @@
 //! Entries that end with their endpoint, or after a time.
 
-use cluster_tests::cluster::{Node, Release};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, until};
 
 use crate::{
     WEFT,
     released::until_entries,
     tables::{first_read, request, succeed, with_network},
 };
+
+/// A library that lets an hour pass on the clock that counts a suspend, once the file in `RESUMED` exists.
+const SUSPEND: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t id, struct timespec *value) {
+    long failed = syscall(SYS_clock_gettime, id, value);
+    if (!failed && id == CLOCK_BOOTTIME && !access(getenv("RESUMED"), F_OK))
+        value->tv_sec += 3600;
+    return failed;
+}
+"#;
+
+#[tokio::test]
+async fn ttl_counts_the_time_of_a_suspend() -> anyhow::Result<()> {
+    let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
+    let [source, library, resumed] =
+        ["suspend.c", "suspend.so", "resumed"].map(|name| cluster.place().join(name));
+    std::fs::write(&source, SUSPEND)?;
+    let mut cc = tokio::process::Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source]);
+    anyhow::ensure!(cc.status().await?.success());
+    cluster.add()?;
+    cluster[0].set("LD_PRELOAD", &library.to_string_lossy());
+    cluster[0].set("RESUMED", &resumed.to_string_lossy());
+    cluster.init_at(0).await?;
+    for (key, ttl) in [("short", "50m"), ("long", "70m")] {
+        let put = format!("table put _cluster t {key} v --ttl {ttl}");
+        cluster[0].run_line(&put).await?.done()?;
+    }
+
+    std::fs::write(resumed, "")?;
+
+    until("one entry has expired", async || {
+        let entries = cluster[0].client().entries("_cluster", "t").await?;
+        Ok(Observation::when(entries.len() == 1, String::new))
+    })
+    .await?;
+    cluster[0]
+        .run_line("table get _cluster t long")
+        .await?
+        .done()?;
+    cluster.end().await
+}
 
 #[tokio::test]
 async fn entry_outlasts_a_crash_but_not_its_endpoint() -> anyhow::Result<()> {

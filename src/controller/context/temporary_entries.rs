@@ -3,20 +3,26 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::PoisonError,
+    time::Duration,
 };
 
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout},
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::model::{EndpointId, NetworkId};
+use weft_transport::clock::boot_time;
 
 use super::pending_removals::Place;
+
+/// Timers stand still during a suspend, so no wait for a deadline is longer than this.
+const WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// What ends an entry. The default is a permanent one.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct EntryEnd {
+    /// A [`boot_time`].
     pub(crate) deadline: Option<Instant>,
     pub(crate) endpoint: Option<EndpointId>,
 }
@@ -103,14 +109,14 @@ impl TemporaryEntries {
         loop {
             let first = self.index().first_deadline();
             let changed = self.first_deadline_changed.notified();
-            match first {
-                Some(deadline) if deadline <= Instant::now() => break,
+            match first.map(|deadline| deadline.saturating_duration_since(boot_time())) {
+                Some(Duration::ZERO) => break,
                 // Both results lead to the next check.
-                Some(deadline) => drop(timeout_at(deadline, changed).await),
+                Some(left) => drop(timeout(left.min(WAIT_MAX), changed).await),
                 None => changed.await,
             }
         }
-        let now = Instant::now();
+        let now = boot_time();
         let mut index = self.index();
         let mut due = Vec::new();
         while index
@@ -130,9 +136,7 @@ impl TemporaryEntries {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
     use weft_core::model::{Key, TableName};
 
     use super::*;
@@ -140,7 +144,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_last_deadline_of_an_entry_counts() {
         let entries = TemporaryEntries::default();
-        let start = Instant::now();
+        let start = boot_time();
         let after = |seconds| EntryEnd {
             deadline: Some(start + Duration::from_secs(seconds)),
             endpoint: None,
@@ -152,7 +156,7 @@ mod tests {
                 Key::new(key).unwrap(),
             )
         };
-        let next = async || (entries.next_due().await, start.elapsed().as_secs());
+        let next = async || (entries.next_due().await, (boot_time() - start).as_secs());
         for key in ["renewed", "permanent", "shortened"] {
             entries.set(place(key), after(10));
         }

@@ -1,15 +1,14 @@
 //! Removes expired entries. Other nodes receive an ordinary deletion.
 //!
-//! A running node measures a TTL with the monotonic clock. Only a start needs the wall clock.
+//! A running node measures a TTL with a monotonic clock that also counts a suspend. Only a start needs the wall clock.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use tokio::time::Instant;
 use weft_core::model::{Hlc, NetworkId, TableEntry, UnixMillis};
 use weft_dataplane::defects;
 use weft_store::EntryWrite;
-use weft_transport::{Handle, RetryLog, Stopped};
+use weft_transport::{Handle, RetryLog, Stopped, clock::boot_time};
 
 use super::request::BATCH_MAX;
 use crate::{
@@ -58,7 +57,7 @@ impl EntryExpiry {
             .access(move |store| store.temporary_entries(network))
             .await?;
         let wall = self.context.time().wall;
-        let now = Instant::now();
+        let now = boot_time();
         let mut entries = Vec::new();
         for (table, key, content) in stored {
             let rest = content.lifetime.period.map(|period| rest_of(&period, wall));
@@ -116,7 +115,7 @@ impl EntryExpiry {
     async fn expire(&self, network: NetworkId, mut places: Vec<Place>) -> NetworkId {
         let _lock = self.locks.lock_entries(network).await;
         let entries = self.context.temporary_entries();
-        let now = Instant::now();
+        let now = boot_time();
         places.retain(|place| {
             entries
                 .get(place)

@@ -10,10 +10,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::{
-    sync::{Semaphore, oneshot, watch},
-    time::Instant,
-};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
     model::{
@@ -24,7 +21,7 @@ use weft_core::{
     tables::is_reserved,
 };
 use weft_store::{EntryLifetime, EntryWrite, StoredValue};
-use weft_transport::Handle;
+use weft_transport::{Handle, clock::boot_time};
 
 use super::{
     commit_delay::CommitDelay,
@@ -420,7 +417,7 @@ impl TableWriter {
             return Err(error.into());
         }
 
-        let now = Instant::now();
+        let now = boot_time();
         for CheckedWrite { stored, ttl, .. } in writes {
             let place = (network, stored.table, stored.key);
             let endpoint = stored.content.and_then(|content| content.lifetime.endpoint);
