@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use crate::{
     core::{model::NodeId, overlay::wireguard_address},
     host_address::is_own,
+    streams::segments::{SEGMENT_MAX, limit_segments},
 };
 
 /// All addresses of the host, IPv6 and IPv4.
@@ -146,6 +147,8 @@ fn tcp_with_address(listen: SocketAddr) -> Result<(TcpListener, SocketAddr), Bin
 
 fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = open(addr, Type::STREAM)?;
+    // Nodes of earlier releases do not limit the segments themselves.
+    limit_segments(&socket, SEGMENT_MAX);
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }

@@ -1,15 +1,11 @@
 //! An outgoing connection and its calls.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use rustls::pki_types::{CertificateDer, ServerName};
-use socket2::SockRef;
-use tokio::{
-    io::AsyncReadExt,
-    net::{TcpSocket, TcpStream},
-};
+use tokio::{io::AsyncReadExt, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
@@ -17,15 +13,10 @@ use super::{
     allocator_guard::body_limit,
     counters::CountingStream,
     frame::{self, Frame, FrameError, FrameReader, FrameStatus},
+    segments::{SEGMENT_MAX, connect},
     tls::{call_error, tls_error, version},
 };
-use crate::core::{
-    model::{NodeId, Vtep},
-    overlay::wireguard_node,
-};
-
-/// The segment size inside a tunnel. Such packets also pass an uplink with a smaller MTU than that of the hosts, as with PPPoE.
-const TUNNEL_SEGMENT_MAX: u32 = 1_200;
+use crate::core::model::NodeId;
 
 /// A connection to a node. It must be closed after an error.
 #[derive(Debug)]
@@ -45,7 +36,7 @@ impl Connection {
         name: ServerName<'static>,
         counters: &Arc<Counters>,
     ) -> Result<Self, StreamError> {
-        let stream = connect(addr).await;
+        let stream = connect(addr, SEGMENT_MAX).await;
         let stream = stream.map_err(|source| StreamError::Unreachable { addr, source })?;
         Self::over(stream, addr, connector, name, counters).await
     }
@@ -81,9 +72,13 @@ impl Connection {
         tls: &Tls,
         node: NodeId,
         addr: SocketAddr,
+        segment_max: u32,
     ) -> Result<Self, StreamError> {
+        let stream = connect(addr, segment_max).await;
+        let stream = stream.map_err(|source| StreamError::Unreachable { addr, source })?;
+        let name = tls.server_name(node);
         let mut connection =
-            Self::open(addr, tls.connector(), tls.server_name(node), tls.counters()).await?;
+            Self::over(stream, addr, tls.connector(), name, tls.counters()).await?;
         connection.guard = tls.allocator_guard().cloned();
         Ok(connection)
     }
@@ -137,15 +132,6 @@ impl Connection {
         // reasons to close.
         self.stream.read(&mut byte).now_or_never().is_none()
     }
-}
-
-async fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
-    if wireguard_node(Vtep(addr.ip())).is_none() {
-        return TcpStream::connect(addr).await;
-    }
-    let socket = TcpSocket::new_v6()?;
-    SockRef::from(&socket).set_tcp_mss(TUNNEL_SEGMENT_MAX)?;
-    socket.connect(addr).await
 }
 
 fn read_answer(addr: SocketAddr, service: Service, frame: Frame) -> Result<Bytes, StreamError> {

@@ -23,7 +23,10 @@ use tokio::{
 };
 use tracing_mutex::stdsync::Mutex;
 
-use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expired_alert};
+use super::{
+    BODY_MAX, Connection, Limits, Service, StreamError, Tls, segments::StalledPaths,
+    tls::expired_alert,
+};
 use crate::{
     core::{
         model::NodeId,
@@ -46,6 +49,7 @@ struct DialerState {
     tls: Tls,
     runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
+    stalled: Mutex<StalledPaths>,
     is_muted: AtomicBool,
     routes: watch::Sender<StreamRoutes>,
     private_link: OnceLock<PrivateLink>,
@@ -89,6 +93,7 @@ impl Dialer {
                 tls,
                 runtime: Handle::current(),
                 pool,
+                stalled: Mutex::default(),
                 is_muted: AtomicBool::new(false),
                 routes: watch::Sender::default(),
                 private_link: OnceLock::new(),
@@ -123,6 +128,9 @@ impl Dialer {
         let call = self.call_on_route((to, addr), service, &request, &sent, &mut used);
         let answer = tokio::time::timeout(deadline, call).await;
         let answer = answer.unwrap_or_else(|_late| {
+            if let Some(addr) = used {
+                self.handle_stall((to, addr));
+            }
             Err(match used {
                 Some(addr) if sent.load(Ordering::Relaxed) => StreamError::Late { addr, deadline },
                 Some(addr) => StreamError::NotSent { addr, deadline },
@@ -160,7 +168,7 @@ impl Dialer {
         self.check_unmuted(addr)?;
         let tls = &self.shared.tls;
         let call = async {
-            let opened = Connection::to_member(tls, to, addr);
+            let opened = Connection::to_member(tls, to, addr, self.segment_max(addr));
             let mut connection = self.connect_with(addr, opened).await?;
             connection.call(service, request).await
         };
@@ -222,6 +230,19 @@ impl Dialer {
     #[doc(hidden)]
     pub fn route(&self, to: NodeId, advertised: SocketAddr) -> Option<SocketAddr> {
         self.shared.routes.borrow().find((to, advertised))
+    }
+
+    /// The path may drop large packets. Its idle connections would then stall too, one after the other.
+    fn handle_stall(&self, peer: PeerAddress) {
+        let before = self.segment_max(peer.1);
+        with(&self.shared.stalled, |stalled| stalled.insert(peer.1));
+        if self.segment_max(peer.1) != before {
+            with(&self.shared.pool, |pool| pool.idle.remove(&peer));
+        }
+    }
+
+    fn segment_max(&self, addr: SocketAddr) -> u32 {
+        with(&self.shared.stalled, |stalled| stalled.segment_max(addr))
     }
 
     fn check_unmuted(&self, addr: SocketAddr) -> Result<(), StreamError> {
@@ -328,7 +349,7 @@ impl Dialer {
             }
         }
         let (to, addr) = peer;
-        let open = Connection::to_member(&shared.tls, to, addr);
+        let open = Connection::to_member(&shared.tls, to, addr, self.segment_max(addr));
         let mut open = pin!(self.connect_with(addr, open));
         // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
         let opened = poll_fn(|context| {

@@ -21,6 +21,7 @@ mod counters;
 mod dialer;
 pub mod frame;
 mod listener;
+pub(crate) mod segments;
 mod tls;
 
 #[cfg(test)]
