@@ -7,6 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -14,7 +15,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, timeout},
+};
 use weft_core::{
     allocator::Action,
     membership::MemberStatus,
@@ -29,14 +33,11 @@ use weft_transport::{
     streams::{Dialer, Service},
 };
 
+use super::ended_members::DownTimes;
 use crate::{Dependencies, NodeRemoval, context::propose, is_removal_error};
 
 /// The capability of nodes that know ephemeral members.
 pub const EPHEMERAL_CAPABILITY: &str = "ephemeral-members";
-/// How long an ephemeral member is down before it is removed.
-const REMOVED_AFTER: Duration = Duration::from_secs(30);
-/// The same in a cluster with a shared secret, while the leader reaches fewer than half of the members. It may be the one that is cut off.
-const REMOVED_BY_MINORITY_AFTER: Duration = Duration::from_mins(10);
 /// Interval of the checks while the cluster has such members, and the time limit of a request.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Limit of the requests in one check. The others follow in later ones.
@@ -99,7 +100,7 @@ impl EphemeralMembers {
     pub(crate) async fn run(self: Arc<Self>) -> Result<(), Stopped> {
         let mut admissions = self.handle.watch_table(MEMBERS);
         let mut members = BTreeMap::new();
-        let mut down_since = BTreeMap::new();
+        let mut times = DownTimes::default();
         let mut tick = pin!(next_tick(CHECK_EVERY));
         for turn in 0_usize.. {
             tokio::select! {
@@ -135,10 +136,10 @@ impl EphemeralMembers {
                 }
             }
             if is_in_charge {
-                self.remove_ended(members.keys().copied().collect(), &mut down_since)
+                self.remove_ended(members.keys().copied().collect(), &mut times, turn)
                     .await?;
             } else {
-                down_since.clear();
+                times = DownTimes::default();
             }
             tick.set(next_tick(CHECK_EVERY));
         }
@@ -148,22 +149,20 @@ impl EphemeralMembers {
     async fn remove_ended(
         &self,
         mut members: BTreeSet<NodeId>,
-        down_since: &mut BTreeMap<NodeId, Instant>,
+        times: &mut DownTimes,
+        turn: usize,
     ) -> Result<(), Stopped> {
         let live = self.handle.live_members().await?;
         for (alive, _) in &live {
             members.remove(alive);
         }
-        let limit = removal_delay(self.has_tokens, live.len(), members.len());
-        down_since.retain(|node, _| members.contains(node));
-        members.retain(|node| {
-            down_since
-                .entry(*node)
-                .or_insert_with(Instant::now)
-                .elapsed()
-                >= limit
-        });
-        let removals = members.into_iter().take(REQUESTS_MAX).map(|node| async move {
+        let mut overdue = times.update(Instant::now(), live.len(), &members);
+        let asked = part_of_turn(&overdue.doubtful, turn).iter();
+        let answers = join_all(asked.map(async |node| (*node, self.is_host_reached(*node).await)));
+        for (node, is_reached) in answers.await {
+            overdue.ended.extend(is_reached?.then_some(node));
+        }
+        let removals = overdue.ended.into_iter().take(REQUESTS_MAX).map(|node| async move {
             match propose(&self.raft, Action::RemoveMember { node }).await {
                 Ok(_) => tracing::info!(%node, "member without a data directory is down, removed"),
                 Err(error) => tracing::debug!(%node, %error, "cannot remove a member without a data directory, retrying"),
@@ -173,15 +172,34 @@ impl EphemeralMembers {
         Ok(())
     }
 
+    /// Returns whether the host of a member answers, and the member itself does not. This node is then not cut off from it.
+    async fn is_host_reached(&self, node: NodeId) -> Result<bool, Stopped> {
+        let member = self
+            .handle
+            .members()
+            .await?
+            .into_iter()
+            .find(|member| member.node == node);
+        let Some(address) = member.and_then(|member| self.dialer.route(node, member.addr)) else {
+            return Ok(false);
+        };
+        Ok(
+            match timeout(CHECK_EVERY, TcpStream::connect(address)).await {
+                Ok(Ok(_accepted)) => {
+                    let there = self.dialer.tls().node_at(address, CHECK_EVERY).await;
+                    !there.is_ok_and(|there| there == node)
+                }
+                Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
+                Err(_elapsed) => false,
+            },
+        )
+    }
+
     /// Calls some of the members that seem down. They ignore the datagrams of a removed node, and only a call returns the reason.
     async fn check_own_removal(&self, turn: usize) -> Result<(), Stopped> {
         let mut down = self.handle.members().await?;
         down.retain(|member| member.state == MemberStatus::Down);
-        let mut parts = down.chunks(REQUESTS_MAX);
-        let asked = turn
-            .checked_rem(parts.len())
-            .and_then(|at| parts.nth(at))
-            .unwrap_or_default();
+        let asked = part_of_turn(&down, turn);
         let calls = asked.iter().map(|member| {
             self.dialer.call(
                 member.node,
@@ -219,22 +237,9 @@ fn has_capability(record: &CapabilitiesRecord) -> bool {
         .any(|name| name.as_str() == EPHEMERAL_CAPABILITY)
 }
 
-fn removal_delay(has_tokens: bool, alive: usize, down: usize) -> Duration {
-    if has_tokens || alive >= down {
-        REMOVED_AFTER
-    } else {
-        REMOVED_BY_MINORITY_AFTER
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leader_of_a_minority_waits_longer_with_a_secret() {
-        assert_eq!(removal_delay(false, 3, 3), REMOVED_AFTER);
-        assert_eq!(removal_delay(false, 3, 4), REMOVED_BY_MINORITY_AFTER);
-        assert_eq!(removal_delay(true, 3, 4), REMOVED_AFTER);
-    }
+/// Returns the members that are asked in one check, so that each gets its turn.
+fn part_of_turn<T>(members: &[T], turn: usize) -> &[T] {
+    let mut parts = members.chunks(REQUESTS_MAX);
+    let part = turn.checked_rem(parts.len()).and_then(|at| parts.nth(at));
+    part.unwrap_or_default()
 }

@@ -3,6 +3,7 @@
 pub(super) mod authority;
 pub(super) mod certificate;
 pub(super) mod client;
+mod ended_members;
 pub(super) mod ephemeral;
 pub(super) mod invitations;
 mod join_batches;
