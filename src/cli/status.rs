@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, time::Duration};
 use weft_api::{
     client::Client,
     http::{
-        Exit,
         cluster::{Voter, VoterRole, Voters, WaitCondition},
         types::{
             Certificate, ClockStatus, DataplaneReadiness, DataplaneStatus, DockerEngine, Left,
@@ -43,24 +42,9 @@ pub(super) async fn status(client: &Client, output: Output, check: bool) -> Resu
     output.answer(&status, |status| {
         super::service_unit::with_hint(show_status(status, &names, voters.as_ref()))
     })?;
-    if !check {
-        return Ok(());
-    }
-    let is_usable = status.ready && !status.lacks_leader() && !status.disk.full;
-    if !is_usable || !status.problems.is_empty() {
-        return Err(CliError::Reported(Exit::Unavailable));
-    }
-    match status.docker {
-        Some(docker) if !docker.problems.is_empty() => {
-            return Err(CliError::Reported(Exit::Conflict));
-        }
-        Some(_) | None => {}
-    }
-    match status.dataplane.map(|dataplane| dataplane.state) {
-        Some(DataplaneReadiness::Degraded | DataplaneReadiness::Unavailable) => {
-            Err(CliError::Reported(Exit::Unavailable))
-        }
-        Some(DataplaneReadiness::Ready | DataplaneReadiness::Disabled) | None => Ok(()),
+    match status.obstacles().first().filter(|_| check) {
+        Some(obstacle) => Err(CliError::Reported(obstacle.code.exit())),
+        None => Ok(()),
     }
 }
 

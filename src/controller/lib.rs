@@ -85,7 +85,7 @@ pub use context::barrier::BUILT_IN_CAPABILITY;
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use context::faults::Faults;
 #[doc(hidden)]
-pub use context::faults::is_warning_of_network;
+pub use context::faults::{FaultReporter, is_warning_of_network};
 pub use decode::{MessageDirection, decode_any};
 pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges, DenialReport, PolicyTrace};
 #[doc(hidden)]
@@ -332,9 +332,7 @@ impl Controller {
             &features,
         );
         let restores = Arc::new(restores);
-        let reporter = StatusReporter::new(
-            &parts, &context, &members, &trust, &networks, &engine, &restores,
-        );
+        let reporter = StatusReporter::new(&parts, &context, &members, &trust, &networks, &engine);
         let invitations = Invitations::new(&parts, &context, &trust, &reachability);
         let diagnosis = Diagnostics::new(&DiagnosisInputs {
             parts: &parts,

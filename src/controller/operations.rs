@@ -50,7 +50,7 @@ impl Controller {
         self.reporter.status_with_members().await
     }
 
-    /// Returns why this node cannot start containers, apart from the faults in its disk and data plane states.
+    /// Returns why this node cannot serve current data or start containers, apart from the faults in its disk and data plane states.
     #[doc(hidden)]
     pub async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
         self.reporter.start_problem().await

@@ -18,7 +18,7 @@ use weft_transport::{Handle, NodeStatus};
 
 use super::{
     Certificate, Context, ControllerError, Dependencies, EngineEndpoints, EngineView, Faults,
-    MemberDirectory, NamedMember, Networks, Restores, Setup, TrustServices,
+    MemberDirectory, NamedMember, Networks, Setup, TrustServices,
     context::{OVERLAY, VERSION, faults::FaultInputs, local_store::LocalStore},
     networks::encryption,
 };
@@ -92,7 +92,6 @@ pub(crate) struct StatusReporter {
     trust: Arc<TrustServices>,
     networks: Networks,
     engine: EngineEndpoints,
-    restores: Arc<Restores>,
 }
 
 impl StatusReporter {
@@ -103,7 +102,6 @@ impl StatusReporter {
         trust: &Arc<TrustServices>,
         networks: &Networks,
         engine: &EngineEndpoints,
-        restores: &Arc<Restores>,
     ) -> Arc<Self> {
         Arc::new(Self {
             context: context.clone(),
@@ -116,7 +114,6 @@ impl StatusReporter {
             trust: trust.clone(),
             networks: networks.clone(),
             engine: engine.clone(),
-            restores: restores.clone(),
         })
     }
 
@@ -196,20 +193,12 @@ impl StatusReporter {
     }
 
     pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
-        let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let encryption = encryption::view(&self.registry, &overlay).await;
-        let networks = self.context.network_list().await?;
-        let mtus = self.networks.mtu_faults.find(&networks).await?;
-        let mtu = mtus
-            .into_iter()
-            .rfind(|fault| fault.severity == Severity::Problem);
-        let fault = encryption.as_ref().and_then(wireguard_problem).or(mtu);
-        Ok(self
-            .restores
-            .problem()
-            .or(fault)
-            .as_ref()
-            .map(NodeFault::text))
+        let NodeInspection { view, faults, .. } = self.inspect().await?;
+        let wireguard = view.encryption.as_ref().and_then(wireguard_problem);
+        let mut faults = faults.iter().chain(&wireguard);
+        let fault =
+            faults.find(|fault| fault.severity == Severity::Problem && fault.code.stops_service());
+        Ok(fault.map(NodeFault::text))
     }
 
     pub(crate) async fn check_leader(&self) -> Result<Option<String>, ControllerError> {

@@ -403,6 +403,14 @@ impl Daemon {
         if !is_settled {
             daemon.check_boot(dialer.clone(), boot);
         }
+        if !dialer.tls().has_shared_secret() {
+            daemon.spawn(super::rejoin::when_expired(
+                daemon.controller.clone(),
+                daemon.store.clone(),
+                config.clone(),
+                daemon.advertised.address,
+            ));
+        }
         daemon.follow_address(config, dialer, moves);
         Ok(daemon)
     }
@@ -718,6 +726,11 @@ impl Daemon {
                 Err(error)
             }
             until = self.controller.restores.until_recovery_is_due() => Ok(ExitReason::RolledBack(until)),
+            cause = self.raft.until_failed() => {
+                let error = anyhow::anyhow!("Raft has stopped on this node: {cause}").into();
+                last_error::record(self.store.directory(), &error);
+                Err(error)
+            }
             Some(ended) = self.services.join_next() => {
                 let what = ended.unwrap_or("a service");
                 Err(anyhow::anyhow!("{what} stopped unexpectedly; see the log").into())

@@ -24,12 +24,9 @@ use crate::{
     control::{ControlServer, StartProgress},
     founding, known_members,
     listeners::Listeners,
-    member::{self, LocalMember},
+    member::{self, ADDED_SEEDS_MAX, LocalMember},
     threads::ProtocolThreads,
 };
-
-/// Limit of the members that a removed node adds to its seeds.
-const ADDED_SEEDS_MAX: usize = 16;
 
 /// Adds a driver to the registry of each start.
 pub type RegisterDriver = Box<dyn Fn(&Registry) -> Result<(), RegistryError> + Send + Sync>;

@@ -32,6 +32,7 @@ mod paths;
 mod recent_boot;
 #[doc(hidden)]
 pub mod recovery;
+mod rejoin;
 mod secret_member;
 mod seed_search;
 mod stale;

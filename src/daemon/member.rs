@@ -34,16 +34,18 @@ use zeroize::Zeroizing;
 
 use crate::{
     DaemonError,
-    config::{Config, Seed, read_text},
+    config::{Config, DataplaneMode, Seed, read_text},
     control::StartProgress,
     founding, last_error,
-    paths::addresses,
+    paths::{addresses, first_contact::WITHOUT_TUNNEL},
 };
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// The least time that a node without a data directory waits until the members have noticed the end of its predecessor with the same name.
 const NAME_FREE_WITHIN: Duration = Duration::from_secs(15);
+/// Limit of the members that a node adds to its seeds when it joins again.
+pub(super) const ADDED_SEEDS_MAX: usize = 16;
 /// Time limit for the lookup of a seed's name.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
 /// Interval between checks for a missing token file.
@@ -190,14 +192,7 @@ impl StoredIdentity {
         store: &Store,
         (listening, token): (SocketAddr, JoinToken),
     ) -> Result<NodeIdentity, DaemonError> {
-        let newcomer = JoiningNode {
-            node: self.identity.node,
-            name: self.identity.name.clone(),
-            listen: advertised(config, listening),
-            member_of: Some(self.identity.cluster),
-            replaces: false,
-            key: NodeKey::from(self.credentials.key_der.clone()),
-        };
+        let newcomer = returning(&self.identity, advertised(config, listening))?;
         let seeds = resolve(&config.join, &RetryLog::default()).await;
         let joined = join::join(&seeds, &token, &newcomer, LOG_EVERY, &mut clock::entropy()).await;
         match joined {
@@ -218,6 +213,21 @@ impl StoredIdentity {
             Err(error) => Err(refused(&error)),
         }
     }
+}
+
+/// Returns a member as it joins again, with its id and its key.
+pub(super) fn returning(
+    identity: &NodeIdentity,
+    listen: SocketAddr,
+) -> Result<JoiningNode, DaemonError> {
+    Ok(JoiningNode {
+        node: identity.node,
+        name: identity.name.clone(),
+        listen,
+        member_of: Some(identity.cluster),
+        replaces: false,
+        key: NodeKey::from(credentials(identity)?.key_der.clone()),
+    })
 }
 
 /// Returns the token to join again with. That is needed if the certificate has expired, or if the token belongs to an unknown CA: the
@@ -374,6 +384,13 @@ async fn join_seeds(
                 if newcomer.node.is_ephemeral() && started.elapsed() < name_free_within =>
             {
                 tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            // The cause that the member names would not help a node that has no tunnels itself.
+            Err(JoinError::Refused(refusal))
+                if refusal.is_behind_nat() && config.dataplane == Some(DataplaneMode::None) =>
+            {
+                let message = format!("this host is behind NAT, and {WITHOUT_TUNNEL}");
+                return Err(Failure::new(refusal_code(&refusal), message).into());
             }
             Err(error) => return Err(refused(&error)),
         }

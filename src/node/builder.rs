@@ -124,6 +124,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Lets a node with a new, empty [data directory](Self::data_dir) take over its [name](Self::name), as after the loss of a volume. The
+    /// cluster removes the member that has the name, unless that one still runs. A node that has its data ignores this setting.
+    pub fn replace(mut self, replaces: bool) -> Self {
+        self.layer.replace = Some(replaces);
+        self
+    }
+
     /// Selects the timing of the failure detection: `lan` (the default), `wan` or `local`.
     pub fn profile(mut self, profile: &str) -> Self {
         self.layer.profile = self.parse("profile", profile);

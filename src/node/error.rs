@@ -66,17 +66,18 @@ const EXACT_KINDS: [(Code, ErrorKind); 10] = [
 ];
 
 /// The flags in the remedies of the daemon, and the methods of the builder that replace them.
-const SETTINGS: [(&str, &str); 7] = [
+const SETTINGS: [(&str, &str); 8] = [
     ("--join HOST:PORT --token TOKEN", "`join`"),
     ("--join", "`join`"),
     ("--listen", "`listen`"),
     ("--advertise", "`advertise`"),
     ("--name", "`name`"),
+    ("--replace", "`replace`"),
     ("--data-dir", "`data_dir`"),
     ("--socket", "`control_socket`"),
 ];
 /// Where a remedy begins that the library does not have.
-const MISSING_REMEDIES: [&str; 2] = [", or add --replace", ", or use --force"];
+const MISSING_REMEDIES: [&str; 2] = [", or run the daemon as root", ", or use --force"];
 
 impl Error {
     /// Returns the class of the error.
@@ -97,7 +98,7 @@ impl Error {
         }
     }
 
-    /// Adapts the remedy in the error of a start or a leave.
+    /// Adapts the remedy in the error of a start or a leave, or in a problem.
     pub(crate) fn without_flags(mut self) -> Self {
         for (flag, method) in SETTINGS {
             self.message = self.message.replace(flag, method);

@@ -46,6 +46,7 @@ mod error;
 mod members;
 mod network;
 mod node;
+mod retries;
 mod runtime;
 mod table;
 mod table_watch;

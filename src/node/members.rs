@@ -15,6 +15,7 @@ use weft_transport::clock;
 
 use crate::{
     Error,
+    retries::WatchRetries,
     runtime::{NodeRuntime, RETRY_AFTER},
     watch::WatchSender,
 };
@@ -140,10 +141,12 @@ pub(crate) async fn follow(runtime: NodeRuntime, sender: WatchSender<Member>) {
         members: BTreeMap::new(),
         sender,
     };
+    let mut retries = WatchRetries::new("the members".to_owned());
     loop {
         let api = runtime.until_running().await;
-        let Err(_stopped) = reported.follow(&api.controller().members).await;
-        sleep(RETRY_AFTER).await;
+        let directory = &api.controller().members;
+        let Err(error) = reported.follow(directory, &mut retries).await;
+        retries.wait(api, &error).await;
     }
 }
 
@@ -154,14 +157,24 @@ struct ReportedMembers {
 }
 
 impl ReportedMembers {
-    async fn follow(&mut self, directory: &MemberDirectory) -> Result<Infallible, ControllerError> {
+    async fn follow(
+        &mut self,
+        directory: &MemberDirectory,
+        retries: &mut WatchRetries,
+    ) -> Result<Infallible, ControllerError> {
+        if !self.members.is_empty() {
+            // After a new start of the daemon, a member that is still missing in the list would be reported as left.
+            directory.synced_list().await?;
+        }
         let mut watch = directory.watch(None);
         watch.request_labels();
         loop {
             match watch.next_with_labels().await? {
                 StateOrLabels::State(event) => match *event {
                     MemberWatchEvent::Members { members, .. } => {
-                        self.replace(convert(directory, members).await?).await;
+                        let members = convert(directory, members).await?;
+                        retries.reset();
+                        self.replace(members).await;
                     }
                     MemberWatchEvent::Transition(named) => {
                         self.handle_transition(directory, named).await?;

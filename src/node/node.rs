@@ -203,23 +203,16 @@ impl Node {
             .collect())
     }
 
-    /// Returns why this node cannot do its job, as `weft status` does. The list is empty for a healthy node.
+    /// Returns why this node cannot do its job, as `weft status --check` does. The list is empty for a healthy node.
+    ///
+    /// It asks the leader, if the cluster has one, so it can take some seconds while that does not answer.
     pub async fn problems(&self) -> Result<Vec<String>, Error> {
         self.runtime
             .call(async |api| {
-                let status = api.status().await?;
-                let lacks_leader = status.lacks_leader();
-                let mut problems = status.problems;
-                let effect = if api.controller().context.has_tokens() {
-                    "no node can join"
-                } else {
-                    "it allocates no networks and addresses"
-                };
-                problems.extend(
-                    lacks_leader.then(|| format!("the cluster has no leader, so {effect}")),
-                );
-                problems.extend(status.disk.full.then(|| "the disk is full".to_owned()));
-                Ok(problems)
+                let obstacles = api.obstacles().await?.into_iter();
+                Ok(obstacles
+                    .map(|obstacle| Error::from(obstacle).without_flags().to_string())
+                    .collect())
             })
             .await
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tokio::{task::coop::consume_budget, time::sleep};
+use tokio::task::coop::consume_budget;
 use weft_controller::ControllerError;
 use weft_core::{
     model::{Key, TableName},
@@ -11,10 +11,7 @@ use weft_core::{
 use weft_transport::{Stopped, Watcher, WatcherEvent};
 
 use crate::{
-    Entry,
-    network::NetworkName,
-    runtime::{NodeRuntime, RETRY_AFTER},
-    watch::WatchSender,
+    Entry, network::NetworkName, retries::WatchRetries, runtime::NodeRuntime, watch::WatchSender,
 };
 
 /// An item of a table's watch. A map to which a program applies them equals the table.
@@ -41,6 +38,7 @@ pub(crate) async fn follow(
         is_synced: false,
         sender,
     };
+    let mut retries = WatchRetries::new(format!("table {table} in {}", &*network));
     loop {
         let api = runtime.until_running().await;
         let watcher = api
@@ -48,16 +46,20 @@ pub(crate) async fn follow(
             .tables
             .watch(&network, Some(table.clone()), prefix.clone(), None)
             .await;
-        let is_removed = match watcher {
-            Ok(watcher) => reported.until_removed(watcher).await.is_ok(),
-            // Otherwise the node has not synced yet, or starts again.
-            Err(error) => matches!(error, ControllerError::NoSuchNetwork(_)),
+        let error = match watcher {
+            Ok(watcher) => {
+                retries.reset();
+                match reported.until_removed(watcher).await {
+                    Ok(()) => break,
+                    Err(stopped) => stopped.into(),
+                }
+            }
+            Err(ControllerError::NoSuchNetwork(_)) => break,
+            Err(error) => error,
         };
-        if is_removed {
-            return reported.replace(Vec::new()).await;
-        }
-        sleep(RETRY_AFTER).await;
+        retries.wait(api, &error).await;
     }
+    reported.replace(Vec::new()).await;
 }
 
 struct ReportedEntries {

@@ -59,7 +59,11 @@ impl RaftDisk {
                 Err(stopped) => return Err(AnyError::new(&stopped)),
             };
             match done {
-                Err(error @ (StoreError::Full { .. } | StoreError::Io { .. })) => {
+                Err(
+                    error @ (StoreError::Full { .. }
+                    | StoreError::Io { .. }
+                    | StoreError::Denied { .. }),
+                ) => {
                     let _wait = waits.get_or_insert_with(|| DiskWait::begin(&self.waiting, &error));
                     tokio::select! {
                         () = self.stop.cancelled() => return Err(AnyError::new(&error)),
@@ -80,7 +84,7 @@ impl DiskWait {
     fn begin(waiting: &Arc<AtomicUsize>, error: &StoreError) -> Self {
         if waiting.fetch_add(1, Ordering::Relaxed) == 0 {
             // The store logs that the disk is full.
-            if let StoreError::Io { .. } = error {
+            if !matches!(error, StoreError::Full { .. }) {
                 tracing::warn!(%error, "cannot write the Raft log, retrying");
             }
             tracing::warn!("Raft is paused on this node until it can write to its disk");

@@ -333,6 +333,24 @@ impl Raft {
         wire::encode(&reply)
     }
 
+    /// Waits until Raft has stopped without a request, and returns the cause. It does not start again.
+    #[doc(hidden)]
+    pub async fn until_failed(&self) -> String {
+        let context = &self.inner.context;
+        let mut metrics = context.raft.metrics();
+        let failed = metrics.wait_for(|known| known.running_state.is_err()).await;
+        let fatal = failed
+            .ok()
+            .and_then(|known| known.running_state.clone().err());
+        if context.stop.is_cancelled() {
+            std::future::pending::<()>().await;
+        }
+        fatal.map_or_else(
+            || "its task has panicked".to_owned(),
+            |fatal| fatal.to_string(),
+        )
+    }
+
     /// Stops Raft. A leader transfers its leadership first, so that the other voters need not wait for its lease to expire.
     pub async fn shutdown(&self) {
         self.inner.context.stop.cancel();

@@ -426,6 +426,9 @@ impl EventLoop {
             Err(StreamError::NotOffered { .. }) => self.node.handle_stream_not_offered(now, call),
             Err(error) => {
                 tracing::debug!(node = %call.to, %error, "stream request failed");
+                if matches!(error, StreamError::NotValidNow { .. }) {
+                    self.node.handle_expired_certificate(call.to);
+                }
                 self.node.handle_stream_failed(now, call);
             }
         }

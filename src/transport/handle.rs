@@ -17,7 +17,7 @@ use super::{stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent},
     model::{Hlc, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
-    netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
+    netdb::{BarrierResult, EntryView, PutMode, ReplicaLag, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, NodeStreamError, PropagationDelays},
     paths::{PathHistory, PathPlan},
     watch::{EntryScope, WatchFilter},
@@ -362,6 +362,13 @@ impl Handle {
     #[doc(hidden)]
     pub async fn is_sync_overdue(&self, limit: Duration) -> Result<bool, Stopped> {
         self.ask(move |node, now| node.is_sync_overdue(now.instant, limit))
+            .await
+    }
+
+    /// See [`Node::replica_lags`].
+    #[doc(hidden)]
+    pub async fn replica_lags(&self, limit: Duration) -> Result<Vec<ReplicaLag>, Stopped> {
+        self.ask(move |node, now| node.replica_lags(now.instant, limit))
             .await
     }
 

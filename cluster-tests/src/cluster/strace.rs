@@ -43,10 +43,15 @@ pub struct SystemCalls {
 impl Strace {
     /// Makes `fsync` and `fdatasync` of a node return an I/O error and write nothing.
     pub async fn failing_syncs(node: &Node) -> anyhow::Result<Self> {
+        Self::syncs_failing_with(node, "EIO").await
+    }
+
+    /// As [`Self::failing_syncs`], with this error.
+    pub async fn syncs_failing_with(node: &Node, error: &str) -> anyhow::Result<Self> {
         let syncs = "fsync,fdatasync";
         let (trace, inject) = (
             format!("--trace={syncs}"),
-            format!("--inject={syncs}:error=EIO"),
+            format!("--inject={syncs}:error={error}"),
         );
         Self::start(node, &[&trace, &inject]).await
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use cluster_tests::cluster::{Cluster, Node, Observation, until};
 use weft::api::http::{Exit, types::Certificate};
 
-use crate::{WEFT, trust::voterless};
+use crate::{WEFT, tables::succeed, trust::voterless};
 
 /// Long enough for a renewal in the last third on a busy machine, and short enough to wait for the expiry.
 const SHORT_LIVED: &[(&str, &str)] = &[("WEFT_CERTIFICATE_LIFE", "12s")];
@@ -97,6 +97,39 @@ async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<
     assert!(certificate(&cluster[sleeper]).await?.left_s > 0);
     cluster.until_members(4).await?;
     cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
+async fn running_node_with_expired_certificate_rejoins_or_blocks_no_read() -> anyhow::Result<()> {
+    for has_token in [true, false] {
+        let mut cluster = Cluster::start_with_env(WEFT, 2, SHORT_LIVED).await?;
+        cluster.create_network(0, "app").await?;
+        if !has_token {
+            cluster[1].stop().await?;
+            cluster[1].start()?;
+            cluster[1].until_ready().await?;
+        }
+        succeed(&cluster[0], "table put app t own v").await?;
+        succeed(&cluster[1], &format!("table put app t large {:05000}", 0)).await?;
+        cluster[0].stop().await?;
+        until_expired(certificate(&cluster[1]).await?.expires).await?;
+
+        cluster[0].start()?;
+        cluster[0].until_ready().await?;
+
+        succeed(&cluster[0], "table get app t own").await?;
+        if has_token {
+            until("the node has joined again", async || {
+                succeed(&cluster[0], "table get app t large").await?;
+                let left_s = certificate(&cluster[1]).await?.left_s;
+                Ok(Observation::when(left_s > 0, String::new))
+            })
+            .await?;
+        }
+        cluster.stop_quietly();
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -86,6 +86,28 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
     cluster.end().await
 }
 
+#[tokio::test]
+#[ignore = "needs root and strace"]
+async fn raft_continues_after_the_file_system_was_read_only() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let syncs = Strace::syncs_failing_with(&cluster[0], "EROFS").await?;
+    let put = cluster[0].run_line("table put _cluster t k v").await?;
+    let hasty = cluster[0]
+        .client()
+        .clone()
+        .with_deadline(Duration::from_secs(2));
+    let during = hasty
+        .network_create(&CreateNetwork::overlay(Name::new("during")?))
+        .await;
+    syncs.end().await?;
+
+    cluster.create_network(0, "after").await?;
+
+    put.refused(1, &["the outcome is unknown"])?;
+    assert!(during.is_err());
+    cluster.end().await
+}
+
 /// On a full disk, the write of the small member list may still find free pages in the data file. So the syncs fail instead.
 #[tokio::test]
 #[ignore = "needs root and strace"]

@@ -47,6 +47,7 @@ mod secret;
 mod secret_allocator;
 mod secret_files;
 mod settings;
+mod stalls;
 mod tables;
 mod trust;
 mod versions;

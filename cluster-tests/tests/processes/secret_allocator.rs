@@ -414,7 +414,7 @@ async fn running_namesake_is_not_replaced() -> anyhow::Result<()> {
 async fn removal_is_not_advised_for_a_member_that_never_registered() -> anyhow::Result<()> {
     let mut cluster = Cluster::on(WEFT, Profile::Lan, Underlay::create(2)?)?;
     cluster.use_secret();
-    for at in 0..2 {
+    for _ in 0..2 {
         cluster.add()?;
     }
     cluster[0].start()?;

@@ -1,4 +1,4 @@
-//! `/v1/status` and `/v1/healthz`.
+//! `/v1/status` and `/v1/healthz`, and the verdict on a node that they share with `weft status --check` and the library.
 
 use axum::{Json, extract::State, response::NoContent};
 use schemars::JsonSchema;
@@ -22,24 +22,46 @@ pub(super) struct StatusQuery {
     host: bool,
 }
 
+impl Status {
+    /// Returns why the node cannot do its job, the most basic cause first. The list is empty for a healthy node.
+    #[doc(hidden)]
+    pub fn obstacles(&self) -> Vec<Failure> {
+        let not_ready = |text: &str| Failure::new(Code::NotReady, text);
+        let mut obstacles =
+            Vec::from_iter((!self.ready).then(|| not_ready("the node is starting")));
+        if self.lacks_leader() {
+            let text = "the cluster has no leader, so it admits no node with a token, and allocates no networks and addresses";
+            obstacles.push(Failure::new(Code::NoLeader, text));
+        }
+        obstacles.extend(self.disk.full.then(|| not_ready("the disk is full")));
+        obstacles.extend(self.problems.iter().map(|problem| not_ready(problem)));
+        let of_engine = self.docker.iter().flat_map(|docker| &docker.problems);
+        obstacles.extend(of_engine.map(|problem| Failure::new(Code::NotInEffect, problem)));
+        if let Some(dataplane) = &self.dataplane {
+            let verb = match dataplane.state {
+                DataplaneReadiness::Unavailable => "lacks",
+                DataplaneReadiness::Degraded => "fails for",
+                DataplaneReadiness::Ready | DataplaneReadiness::Disabled => return obstacles,
+            };
+            let subject = dataplane.problems.first();
+            let subject = subject.map_or("all networks", String::as_str);
+            obstacles.push(not_ready(&format!("the data plane {verb} {subject}")));
+        }
+        obstacles
+    }
+}
+
 pub(super) async fn status(
     State(api): State<Api>,
     QueryString(query): QueryString<StatusQuery>,
 ) -> JsonResult<Status> {
-    let controller = &api.controller;
-    let mut problems = Vec::new();
-    if query.check {
-        let (leader, tunnels, ()) = tokio::try_join!(
-            controller.check_leader(),
-            controller.check_tunnels(),
-            controller.drivers.check_new_plugins()
-        )?;
-        problems.extend(leader.into_iter().chain(tunnels));
-    }
-    let mut status = api.show_status().await?;
-    status.problems.extend(problems);
+    let mut status = if query.check {
+        checked_status(&api).await?
+    } else {
+        api.show_status().await?
+    };
     if query.host {
-        let findings = Box::pin(controller.check_own_host()).await?.findings;
+        let findings = Box::pin(api.controller.check_own_host()).await?.findings;
         status
             .warnings
             .extend(findings.iter().map(|it| it.in_one_line()));
@@ -47,32 +69,32 @@ pub(super) async fn status(
     Ok(Json(status))
 }
 
-/// Fails if this node cannot start a container. Faults between nodes do not count: supervisors restart a daemon that is not healthy.
+/// Returns the status with the problems that only a request to another node or program shows.
+pub(super) async fn checked_status(api: &Api) -> Result<Status, Failure> {
+    let controller = &api.controller;
+    let (leader, tunnels, ()) = tokio::try_join!(
+        controller.check_leader(),
+        controller.check_tunnels(),
+        controller.drivers.check_new_plugins()
+    )?;
+    let mut status = api.show_status().await?;
+    status.problems.extend(leader.into_iter().chain(tunnels));
+    Ok(status)
+}
+
+/// Fails for the obstacles that stop the whole node: supervisors restart a daemon that is not healthy.
 pub(super) async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure> {
-    let status = api.show_status().await?;
-    if !status.ready {
-        return Err(Failure::new(Code::NotReady, "the node is starting"));
+    let mut status = api.show_status().await?;
+    status.problems = Vec::from_iter(api.controller.start_problem().await?);
+    status.docker = None;
+    let mut obstacles = status.obstacles();
+    if !api.is_registered().await? {
+        obstacles.retain(|obstacle| obstacle.code != Code::NoLeader);
+    } else if status.ready
+        && !status.lacks_leader()
+        && let Some(problem) = api.controller.check_leader().await?
+    {
+        return Err(Failure::new(Code::NoLeader, problem));
     }
-    if api.is_registered().await? {
-        if status.lacks_leader() {
-            return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
-        }
-        if let Some(problem) = api.controller.check_leader().await? {
-            return Err(Failure::new(Code::NoLeader, problem));
-        }
-    }
-    let disk = status.disk.full.then(|| "the disk is full".to_owned());
-    let dataplane = status.dataplane.and_then(|dataplane| {
-        let (state, first) = (dataplane.state, dataplane.problems.first()?);
-        let verb = if state == DataplaneReadiness::Unavailable {
-            "lacks"
-        } else {
-            "fails for"
-        };
-        Some(format!("the data plane {verb} {first}"))
-    });
-    match disk.or(dataplane).or(api.controller.start_problem().await?) {
-        Some(problem) => Err(Failure::new(Code::NotReady, problem)),
-        None => Ok(NoContent),
-    }
+    obstacles.into_iter().next().map_or(Ok(NoContent), Err)
 }

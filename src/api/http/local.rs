@@ -8,8 +8,9 @@ use weft_transport::streams::Tls;
 use super::{
     cluster::{self, StartAllocator},
     extract::Body,
+    health,
     routes::{self, Api},
-    types::{Failure, Leave, Status},
+    types::{Failure, Leave},
 };
 
 /// The API of a node in this process. Clones are cheap.
@@ -26,8 +27,9 @@ impl LocalApi {
         &self.0.controller
     }
 
-    pub async fn status(&self) -> Result<Status, Failure> {
-        self.0.show_status().await
+    /// Returns why `weft status --check` would fail.
+    pub async fn obstacles(&self) -> Result<Vec<Failure>, Failure> {
+        Ok(health::checked_status(&self.0).await?.obstacles())
     }
 
     pub async fn metrics(self) -> Result<String, Failure> {

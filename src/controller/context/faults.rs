@@ -95,12 +95,13 @@ impl FaultRegistry {
 }
 
 /// The faults that a background task has reported last.
+#[doc(hidden)]
 #[derive(Default)]
-pub(crate) struct FaultReporter(Mutex<Vec<NodeFault>>);
+pub struct FaultReporter(Mutex<Vec<NodeFault>>);
 
 impl FaultReporter {
     /// Replaces the faults, and logs those that begin or end.
-    pub(crate) fn report(&self, found: impl IntoIterator<Item = NodeFault>) {
+    pub fn report(&self, found: impl IntoIterator<Item = NodeFault>) {
         let found: Vec<NodeFault> = found.into_iter().collect();
         let before = std::mem::replace(&mut *lock(&self.0), found.clone());
         for fault in found.iter().filter(|fault| !before.contains(fault)) {

@@ -11,6 +11,7 @@ pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod pending_removals;
 pub(super) mod readiness;
+mod replica_lag;
 pub(super) mod setup_state;
 pub(super) mod tasks;
 pub(super) mod temporary_entries;
@@ -43,8 +44,13 @@ use weft_transport::{
 };
 
 use self::{
-    disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore,
-    readiness::TableReadiness, setup_state::SetupState, tasks::TaskMonitor,
+    disconnected::Disconnections,
+    faults::{FaultRegistry, FaultReporter},
+    local_store::LocalStore,
+    readiness::TableReadiness,
+    replica_lag::ReplicaLagFaults,
+    setup_state::SetupState,
+    tasks::TaskMonitor,
     temporary_entries::TemporaryEntries,
 };
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
@@ -83,6 +89,7 @@ pub struct Context {
     faults: FaultRegistry,
     disconnected: Arc<Disconnections>,
     readiness: Arc<TableReadiness>,
+    _lag_faults: Arc<ReplicaLagFaults>,
     /// The running operations.
     tasks: TaskTracker,
     monitor: TaskMonitor,
@@ -115,6 +122,7 @@ impl Context {
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
             readiness: faults.register(TableReadiness::new(parts.handle.clone())),
+            _lag_faults: faults.register(ReplicaLagFaults(parts.handle.clone())),
             faults,
             tasks: TaskTracker::new(),
             monitor: TaskMonitor::default(),
@@ -163,6 +171,12 @@ impl Context {
     /// Logs that endpoints were disconnected without a request, and shows it in the status.
     pub(super) fn report_disconnected(&self, fault: NodeFault) {
         self.disconnected.report(fault);
+    }
+
+    /// Adds a source of faults until the result is dropped.
+    #[doc(hidden)]
+    pub fn fault_reporter(&self) -> Arc<FaultReporter> {
+        self.faults.reporter()
     }
 
     /// Returns the registry with which features register their faults.

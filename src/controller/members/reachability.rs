@@ -160,13 +160,19 @@ impl PeerReachability {
 
     /// Replaces the faults that the task `source` reported before.
     pub fn report_faults(&self, source: &'static str, found: Faults) {
+        self.report_faults_as(FaultCode::External, source, found);
+    }
+
+    /// As [`Self::report_faults`], with their code.
+    #[doc(hidden)]
+    pub fn report_faults_as(&self, code: FaultCode, source: &'static str, found: Faults) {
         let reporter = {
             let mut external = self.external.lock().unwrap_or_else(PoisonError::into_inner);
             let register = || self.context.faults().reporter();
             external.entry(source).or_insert_with(register).clone()
         };
-        let problem = |text| FaultCode::External.problem(FaultSubject::ThisNode, text);
-        let warning = |text| FaultCode::External.warning(FaultSubject::ThisNode, text);
+        let problem = |text| code.problem(FaultSubject::ThisNode, text);
+        let warning = |text| code.warning(FaultSubject::ThisNode, text);
         let problems = found.problems.into_iter().map(problem);
         reporter.report(problems.chain(found.warnings.into_iter().map(warning)));
     }

@@ -58,7 +58,7 @@ pub struct Networks {
     features: NetworkFeatures,
     /// Subnets of networks that overlap a route of this host.
     route_overlaps: watch::Sender<Vec<NodeFault>>,
-    pub(super) mtu_faults: Arc<mtu::MtuFaults>,
+    _mtu_faults: Arc<mtu::MtuFaults>,
     /// Notified when the routes of this host may have changed.
     routes_changed: Arc<Notify>,
     /// Why networks are missing in this host's container engine.
@@ -118,7 +118,7 @@ impl Networks {
             host_guard: host_guard.clone(),
             features: features.clone(),
             route_overlaps: watch::Sender::default(),
-            mtu_faults: context
+            _mtu_faults: context
                 .faults()
                 .register(mtu::MtuFaults::new(context, &parts.handle)),
             routes_changed: Arc::default(),

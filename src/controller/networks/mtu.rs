@@ -114,10 +114,7 @@ impl MtuFaults {
     }
 
     /// Returns the faults of these networks. It is a problem if this node cannot have IPv6.
-    pub(crate) async fn find(
-        &self,
-        networks: &[NetworkRecord],
-    ) -> Result<Vec<NodeFault>, ControllerError> {
+    async fn find(&self, networks: &[NetworkRecord]) -> Result<Vec<NodeFault>, ControllerError> {
         let demands: Vec<_> = networks.iter().filter_map(MtuDemand::of).collect();
         if demands.is_empty() {
             return Ok(Vec::new());

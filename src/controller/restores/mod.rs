@@ -129,11 +129,6 @@ impl Restores {
         }
     }
 
-    /// Returns why this node gets no addresses after a restore.
-    pub(super) fn problem(&self) -> Option<NodeFault> {
-        self.faults.problem()
-    }
-
     /// Waits until this node is the only voter, and lacks decisions. Returns the time up to which a member has received them.
     pub async fn until_recovery_is_due(&self) -> Hlc {
         let mut lacks_until = self.lacks_until.subscribe();

@@ -40,7 +40,7 @@ impl Restores {
                 let if_gone = if replaces {
                     "this node replaces it".to_owned()
                 } else {
-                    format!("run `weft node rm {name}`")
+                    format!("run `weft node rm {name}`, or start this one with --replace")
                 };
                 return Err(ControllerError::Named {
                     text: format!(

@@ -25,7 +25,7 @@ use weft_raft::Raft;
 use weft_transport::{
     Handle, Stopped, clock,
     streams::Tls,
-    trust::{Ca, CertifiedName, NodeKey, TrustError, VALID_FOR, key_digest},
+    trust::{Ca, CertifiedName, Credentials, NodeKey, TrustError, VALID_FOR, key_digest},
 };
 
 use super::client::TrustClient;
@@ -134,6 +134,27 @@ impl Certificates {
             left_s: until.cast_signed() - now.cast_signed(),
             authority: hex(&tls.ca_digest()),
         }
+    }
+
+    /// Returns the time until the certificate expires for the other members.
+    #[doc(hidden)]
+    pub fn time_left(&self) -> Duration {
+        let until = self.tls.validity().until;
+        Duration::from_millis(until.0.saturating_sub(self.certificate_time().0))
+    }
+
+    /// Stores and uses the certificate that this node has received for its key in another join.
+    #[doc(hidden)]
+    pub async fn replace(
+        &self,
+        joined: &Credentials,
+    ) -> Result<(), impl std::error::Error + use<>> {
+        let _one = self.renewing.lock().await;
+        let certified = IssuedCertificate {
+            ca_cert_der: joined.ca_cert_der.clone(),
+            cert_der: joined.cert_der.clone(),
+        };
+        self.use_certificate(certified).await.map(drop)
     }
 
     /// Returns whether this node can sign its own certificate: a voter has the authority's key.
@@ -352,7 +373,7 @@ fn log_failure(error: &RenewError, validity: Validity, now: UnixMillis) {
     match validity.status(now) {
         CertificateStatus::Expired => tracing::warn!(
             %error,
-            "this node's certificate has expired and other nodes reject its connections: check the clock, then start the node with --join HOST:PORT --token TOKEN"
+            "this node's certificate has expired and other nodes reject its connections: check the clock; unless the node joins again by itself, start it with --join HOST:PORT --token TOKEN"
         ),
         CertificateStatus::Valid | CertificateStatus::NotYetValid => tracing::warn!(
             %error,

@@ -86,6 +86,12 @@ pub enum FaultCode {
     EphemeralVoters,
     /// A node with the secret of this one has another allocator.
     TwoAllocators,
+    /// The copy of a network lacks changes that a live member has.
+    Behind,
+    /// The seeds refuse this node, or know another node with its id.
+    Seeds,
+    /// A watch of the program that embeds this node cannot proceed.
+    Watch,
 }
 
 /// The object that has a fault.
@@ -161,7 +167,13 @@ impl FaultCode {
             Self::MemberAddress | Self::OwnAddress | Self::Path | Self::AddressFamily => {
                 Check::Address
             }
-            Self::Restore | Self::External | Self::Disconnected | Self::NotSynced => Check::State,
+            Self::Restore
+            | Self::External
+            | Self::Disconnected
+            | Self::NotSynced
+            | Self::Behind
+            | Self::Seeds
+            | Self::Watch => Check::State,
             Self::Mtu => Check::Mtu,
             Self::DuplicateAddress
             | Self::PluginMissing
@@ -193,6 +205,21 @@ impl FaultCode {
     /// Returns whether the status lists the fault among the warnings of the data plane, instead of those of the node.
     pub fn is_of_dataplane(self) -> bool {
         matches!(self, Self::RouteOverlap | Self::NotRouted | Self::Tunnel)
+    }
+
+    /// Returns whether such a problem keeps the node from serving current data, or from starting any container. `/v1/healthz` fails
+    /// only for these: supervisors restart a node that is not healthy, and the other problems concern a part of its work.
+    #[doc(hidden)]
+    pub fn stops_service(self) -> bool {
+        matches!(
+            self,
+            Self::Restore
+                | Self::Mtu
+                | Self::Wireguard
+                | Self::NotSynced
+                | Self::Behind
+                | Self::Seeds
+        )
     }
 
     /// Returns the checks that fail as a consequence.

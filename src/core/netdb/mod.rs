@@ -72,6 +72,8 @@ use std::{
     time::Duration,
 };
 
+#[doc(hidden)]
+pub use self::sync::{ReplicaLag, SyncFailure};
 use self::{
     barrier::Barriers,
     delivery::DeliveryLog,
@@ -601,6 +603,21 @@ impl NetDb {
     pub fn handle_stream_failed(&mut self, now: Instant, id: CallId) {
         let (sync, mut parts) = self.sync_parts();
         sync.handle_failed(&mut parts, now, id);
+    }
+
+    /// Called when a stream shows that the certificate of a member has expired.
+    pub(crate) fn handle_expired_certificate(&mut self, member: NodeId) {
+        self.sync.lag.handle_expired(member);
+    }
+
+    /// Returns whether no sync with a member has succeeded since its certificate expired.
+    pub(crate) fn has_expired_certificate(&self, member: NodeId) -> bool {
+        self.sync.lag.has_expired(member)
+    }
+
+    /// Returns the networks in which this node lacks changes that a live member has.
+    pub(crate) fn lags(&self) -> Vec<ReplicaLag> {
+        self.sync.lag.lags(&self.store)
     }
 
     /// Compares all shared networks with a member immediately instead of at its next digest.

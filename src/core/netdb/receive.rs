@@ -158,6 +158,7 @@ impl NetDb {
         if up_to > self.store.position(&log).0 {
             let at = now + self.config.pull_after + self.gossip.delay();
             self.gaps.record(at, from, log, up_to);
+            self.sync.lag.handle_announcement(now, from, log, up_to);
         }
     }
 
@@ -183,7 +184,8 @@ impl NetDb {
         };
         let not_received = ihave.ranges.iter().filter(|range| lacks(range));
         match not_received.map(|range| range.1).max() {
-            Some(_) if ihave.large => {
+            Some(up_to) if ihave.large => {
+                (self.sync.lag).handle_announcement(now, from, ihave.log, up_to);
                 let (sync, mut parts) = self.sync_parts();
                 sync.fetch_log(&mut parts, now, from, ihave.log);
             }

@@ -1,4 +1,4 @@
-//! Decides whether a node may report that an entry does not exist.
+//! Decides whether a node may report that an entry does not exist, and whether its copy is current.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::Node;
 use crate::{
     membership::{MemberStatus, TransitionCause},
     model::{Instant, NetworkId, NodeId},
-    netdb::{ACCEPT_UNSYNCED_AFTER, SyncState},
+    netdb::{ACCEPT_UNSYNCED_AFTER, ReplicaLag, SyncState},
 };
 
 /// For this long after the start, the member list from disk may be outdated.
@@ -65,6 +65,21 @@ impl Node {
         syncs.any(|(network, since)| since + limit <= now && !self.is_complete(now, network))
     }
 
+    /// Returns the networks in which this node has lacked changes of a live member for at least `limit`. A network in its
+    /// initial sync is left to [`Self::is_sync_overdue`].
+    #[doc(hidden)]
+    pub fn replica_lags(&self, now: Instant, limit: Duration) -> Vec<ReplicaLag> {
+        let mut lags = self.netdb.lags();
+        lags.retain(|lag| lag.since + limit <= now && self.is_complete(now, lag.network));
+        lags
+    }
+
+    /// Called when a stream shows that the certificate of a member has expired. Reads do not wait for such a member.
+    #[doc(hidden)]
+    pub fn handle_expired_certificate(&mut self, member: NodeId) {
+        self.netdb.handle_expired_certificate(member);
+    }
+
     pub(super) fn record_sync_state(&mut self, network: NetworkId, state: SyncState) {
         if state == SyncState::Synced
             && self.membership.alive().next().is_none()
@@ -76,7 +91,9 @@ impl Node {
 
     /// Returns whether this node was alone during its initial sync, and has not synced with the peers that have returned since.
     fn awaits_returned_peer(&self, network: NetworkId) -> bool {
-        self.synced_alone.contains(&network) && !self.netdb.is_compared(network)
+        self.synced_alone.contains(&network)
+            && !self.netdb.is_compared(network)
+            && self.has_usable_peer()
     }
 
     /// Returns whether this node has other members, but reaches none, and has synced a network with none.
@@ -89,7 +106,12 @@ impl Node {
 
     fn reaches_no_peer(&self) -> bool {
         // In a large cluster, it takes long to declare each silent member down.
-        self.opener.opened() == 0 || self.membership.alive().next().is_none()
+        self.opener.opened() == 0 || !self.has_usable_peer()
+    }
+
+    fn has_usable_peer(&self) -> bool {
+        let mut peers = self.membership.alive();
+        peers.any(|peer| !self.netdb.has_expired_certificate(peer))
     }
 
     fn is_only_member(&self) -> bool {

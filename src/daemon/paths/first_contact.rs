@@ -26,6 +26,9 @@ const CHECKS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_
 /// Number of seeds that are asked at once, because one may have just failed.
 const ASKED_MAX: usize = 2;
 
+/// What a node behind NAT can do if it has no WireGuard.
+pub(crate) const WITHOUT_TUNNEL: &str = "it cannot use a tunnel: set --advertise to an address at which the members reach it, such as a published port, or run the daemon as root, with the kernel data plane, and with WireGuard or /dev/net/tun";
+
 /// Waits until the members reach this node. Returns the error if it is behind NAT, and cannot use a tunnel.
 pub(crate) async fn until_connected(
     handle: &Handle,
@@ -133,7 +136,7 @@ async fn obstacle(
         return Ok(None);
     }
     if !has_wireguard {
-        return Ok(Some("it cannot use a tunnel: run the daemon as root, with the kernel data plane, and with WireGuard or /dev/net/tun".to_owned()));
+        return Ok(Some(WITHOUT_TUNNEL.to_owned()));
     }
     let paths = handle.paths().await?;
     let is_unsupported = paths

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_controller::SeedCheck;
 use weft_core::{
+    diagnosis::fault::FaultCode,
     membership::{MemberStatus, MemberUpdate},
     model::NetworkId,
     node::{MEMBERS_REQUEST, decode_member_list},
@@ -436,7 +437,7 @@ impl SeedSearch {
         self.search
             .controller
             .reachability
-            .report_faults("seeds", faults);
+            .report_faults_as(FaultCode::Seeds, "seeds", faults);
         Ok(())
     }
 

@@ -189,11 +189,17 @@ impl JoinRefusal {
         Self::Malformed { reason }
     }
 
+    /// Returns whether it was made by [`Self::behind_nat`].
+    #[doc(hidden)]
+    pub fn is_behind_nat(&self) -> bool {
+        matches!(self, Self::Malformed { reason } if reason.starts_with(BEHIND_NAT))
+    }
+
     /// Returns the text for users. [`Self::behind_nat`] has no variant of its own, because the enum is released.
     #[doc(hidden)]
     pub fn text(&self) -> String {
         match self {
-            Self::Malformed { reason } if reason.starts_with(BEHIND_NAT) => reason.clone(),
+            Self::Malformed { reason } if self.is_behind_nat() => reason.clone(),
             Self::WrongToken
             | Self::NameTaken { .. }
             | Self::IdTaken

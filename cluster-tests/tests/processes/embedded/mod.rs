@@ -2,6 +2,7 @@
 
 mod drivers;
 mod ephemeral;
+mod faults;
 mod process;
 mod secret;
 mod worker;

@@ -12,11 +12,14 @@ use std::{
 use super::{
     super::{
         BODY_MAX,
-        gossip::Gossip,
+        gossip::{Gossip, QueuedMessage},
         logs::{BucketSet, Log, LogStore, LogUpdateSource},
-        message::{Fetch, LogSummary, SyncQuery, SyncRequest, SyncResponse, SyncResult},
+        message::{
+            Fetch, LogSummary, ProgressQuery, SyncQuery, SyncRequest, SyncResponse, SyncResult,
+        },
+        write::CLUSTER_LOG,
     },
-    AntiEntropy, LogId, RejectReason, SyncContext, SyncState,
+    AntiEntropy, LogId, RejectReason, SyncContext, SyncFailure, SyncState,
     pages::{PageResult, PartialLog, RequestedPage},
     server::next_log_id,
 };
@@ -109,6 +112,7 @@ pub(crate) struct SyncCall {
     pub(crate) step: SyncStep,
     /// The last log in a fetch request, if there were more.
     through: Option<LogId>,
+    started: Instant,
     pub(crate) until: Instant,
     /// Whether logs in the request have been dropped since. Then the response is based on outdated state.
     pub(crate) is_outdated: bool,
@@ -396,6 +400,7 @@ impl AntiEntropy {
             network,
             step,
             through,
+            started: now,
             until: now + CALL_TIMEOUT,
             is_outdated: false,
         };
@@ -421,6 +426,7 @@ impl AntiEntropy {
             return Ok(());
         };
         let from = id.to;
+        self.lag.handle_response(from);
         self.postpone_hedge(parts, now.instant, call.network);
         if call.is_outdated {
             self.start_sync(parts, now.instant, from);
@@ -434,11 +440,14 @@ impl AntiEntropy {
                 scheduled.retain(|(_, network), _| *network != call.network);
             }
         }
+        let (network, started) = (call.network, call.started);
         let taken = codec::decode::<SyncResponse>(reply)
             .map_err(|_counted| RejectReason::Malformed)
             .and_then(|reply| self.apply_response(parts, now, from, call, reply));
         if let Err(refusal) = taken {
             parts.store.rejections.count(refusal);
+            let failure = SyncFailure::Rejected(Some(refusal));
+            self.lag.handle_failure(started, from, network, failure);
             self.client.retry_at.insert(from, now.instant + RETRY_AFTER);
         }
         self.start_sync(parts, now.instant, from);
@@ -464,6 +473,12 @@ impl AntiEntropy {
                 if !scope.is_well_formed() =>
             {
                 Err(RejectReason::Malformed)
+            }
+            (SyncStep::Compare | SyncStep::CompareParts(_), SyncResult::Differs(scope))
+                if scope.is_empty() =>
+            {
+                self.lag.handle_confirmation(call.network);
+                Ok(())
             }
             (SyncStep::Compare, SyncResult::Differs(scope)) => {
                 let replica = parts.store.replica(call.network);
@@ -500,6 +515,8 @@ impl AntiEntropy {
                     .check_progress(from, taken.is_new_data || page.next.is_none())?;
                 if !taken.is_complete {
                     // Rejected data may be accepted later. Until then this part is not complete.
+                    let failure = SyncFailure::Rejected(None);
+                    (self.lag).handle_failure(call.started, from, call.network, failure);
                     self.client.retry_at.insert(from, now.instant + RETRY_AFTER);
                     return Ok(());
                 }
@@ -522,6 +539,7 @@ impl AntiEntropy {
                         Ok(())
                     }
                     None => {
+                        self.lag.handle_confirmation(call.network);
                         self.mark_range_synced(now.instant, call.network, &scope, page.synced);
                         Ok(())
                     }
@@ -573,6 +591,8 @@ impl AntiEntropy {
         if call.is_outdated {
             return;
         }
+        (self.lag).handle_failure(call.started, to, network, SyncFailure::Unanswered);
+        announce_own_logs(parts, to, network);
         self.client.scheduled.entry((to, network)).or_insert(step);
         // All networks that were scheduled with this member are affected.
         let range = (to, NetworkId(0))..=(to, NetworkId(u32::MAX));
@@ -592,6 +612,18 @@ impl AntiEntropy {
                     .or_insert(step);
                 self.start_sync(parts, now, other);
             }
+        }
+    }
+}
+
+/// Sends a member that cannot be called how far the logs reach that this node writes. If it lacks entries, it pulls or reports them.
+fn announce_own_logs(parts: &mut SyncContext<'_>, to: NodeId, network: NetworkId) {
+    let of_cluster = (network == NetworkId::CLUSTER).then_some(CLUSTER_LOG);
+    for log in parts.store.our_log(network).into_iter().chain(of_cluster) {
+        if let Some(signed) = parts.store.signed_head(&log) {
+            let seq = signed.head.through;
+            let query = QueuedMessage::ProgressQuery(ProgressQuery { log, seq });
+            parts.gossip.queues().send_control(to, query);
         }
     }
 }

@@ -75,6 +75,7 @@ impl AntiEntropy {
         let until_next = parts.gossip.rng().random_range(1.0..1.1);
         self.next_digest = now.instant + self.config.digest_every.mul_f64(until_next);
         self.forget_absent_peers(parts.store);
+        self.lag.prune(parts.store);
         self.mark_single_writer_networks(parts.store, now.instant);
         for (node, log, seq) in parts.store.raise_own_floors(now) {
             let query = QueuedMessage::ProgressQuery(ProgressQuery { log, seq });
@@ -187,6 +188,9 @@ impl AntiEntropy {
             if let Some(log) = parts.store.our_log(network).filter(|_| equal) {
                 let (head, _) = parts.store.position(&log);
                 parts.store.record_progress(network, from, head);
+            }
+            if equal {
+                self.lag.handle_confirmation(network);
             }
             let is_paused = self.is_sync_paused(parts.gossip, now, network);
             if equal && root.synced && self.is_initial_sync(now, network) {

@@ -229,7 +229,8 @@ impl AntiEntropy {
         let Some(joining) = self.initial.get_mut(&network) else {
             return;
         };
-        if is_synced {
+        // A member with an expired certificate cannot deliver its entries, so the sync does not wait for it.
+        if is_synced && !self.lag.has_expired(peer) {
             joining.synced_peer = Some(peer);
         } else {
             joining.synced_peer.take_if(|known| *known == peer);

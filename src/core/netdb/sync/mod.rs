@@ -2,13 +2,14 @@
 //!
 //! Members compare the root hashes of shared networks in digests (`digest.rs`). Lasting differences (`differences.rs`)
 //! are fetched on streams (`client.rs`, `server.rs`). After an attachment the complete network is fetched (`initial.rs`). Small gaps in a log
-//! are pulled by datagram (`gaps.rs`).
+//! are pulled by datagram (`gaps.rs`). If all this fails, `lag.rs` notices it.
 
 mod client;
 mod differences;
 mod digest;
 mod gaps;
 mod initial;
+mod lag;
 mod pages;
 mod server;
 
@@ -22,10 +23,12 @@ use std::{
 pub(super) use self::client::SyncStep;
 use self::{
     client::SyncClient, differences::Differences, digest::DigestRounds, initial::InitialSync,
+    lag::LagDetector,
 };
 pub use self::{
     client::{CallId, STREAM_RETRIED_AFTER, StreamCall},
     initial::ACCEPT_UNSYNCED_AFTER,
+    lag::{ReplicaLag, SyncFailure},
 };
 pub(super) use self::{gaps::Gaps, server::answer};
 use super::{
@@ -66,6 +69,7 @@ pub(crate) struct AntiEntropy {
     is_searching: bool,
     client: SyncClient,
     differences: Differences,
+    pub(super) lag: LagDetector,
     rounds: DigestRounds,
     next_digest: Instant,
 }
@@ -80,6 +84,7 @@ impl AntiEntropy {
             is_searching: false,
             client: SyncClient::default(),
             differences: Differences::default(),
+            lag: LagDetector::default(),
             rounds: DigestRounds::default(),
             next_digest: now + config.digest_every,
             config,

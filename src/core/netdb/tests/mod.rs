@@ -5,6 +5,7 @@ mod barrier;
 mod departures;
 mod digests;
 mod hostile;
+mod lag;
 mod libnetwork_cases;
 mod lossy;
 mod net;

@@ -1,0 +1,202 @@
+//! Embedded nodes under passing faults.
+
+use std::time::Duration;
+
+use cluster_tests::cluster::{
+    Cluster, Observation, Profile, Underlay, open_in, until, until_within,
+};
+use nix::sys::signal::Signal;
+use tempfile::tempdir;
+use weft::node::{Change, ErrorKind, MemberState, Node, NodeBuilder};
+
+use super::{DEADLINE, joining, local, next};
+use crate::{WEFT, tables::succeed};
+
+#[tokio::test]
+async fn node_replaces_its_predecessor_after_the_loss_of_its_directory() -> anyhow::Result<()> {
+    let (first, lost, new) = (tempdir()?, tempdir()?, tempdir()?);
+    let founder = local().data_dir(first.path()).start().await?;
+    let replica = async || anyhow::Ok(joining(&founder).await?.name("replica"));
+    drop(replica().await?.data_dir(lost.path()).start().await?);
+
+    let refused = replica().await?.data_dir(new.path()).start().await;
+    let replaced = replica().await?.data_dir(new.path()).replace(true);
+    let replaced = replaced.start().await?;
+
+    let refused = refused.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::AlreadyExists);
+    assert!(refused.to_string().contains("add `replace`"), "{refused}");
+    assert_eq!(replaced.name(), "replica");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
+async fn problems_name_a_leader_that_does_not_answer() -> anyhow::Result<()> {
+    // With this profile, the failure detector keeps the leader alive for long.
+    let cluster = Cluster::start_with(WEFT, 1, Profile::Wan).await?;
+    let node = member_of(&cluster, local().profile("wan"))
+        .await?
+        .start()
+        .await?;
+    until_problems(&node, <[String]>::is_empty).await?;
+
+    cluster[0].signal(Signal::SIGSTOP)?;
+
+    let problems = node.problems().await?;
+    cluster[0].signal(Signal::SIGCONT)?;
+    assert!(
+        problems.concat().contains("does not answer"),
+        "{problems:?}"
+    );
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn watches_report_no_false_removal_when_their_node_joins_again() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 2).await?;
+    let node = member_of(&cluster, local().name("w"))
+        .await?
+        .start()
+        .await?;
+    succeed(&cluster[1], "table put _cluster t before v --wait").await?;
+    let (mut changes, mut members) = (node.table("t")?.watch(), node.watch_members());
+    while next(&mut changes).await? != Change::Synced {}
+    let former = node.id();
+
+    succeed(&cluster[0], "node rm w --keep-token").await?;
+
+    loop {
+        let member = next(&mut members).await?;
+        assert!(member.state != MemberState::Left || member.id == former);
+        if member.name == "w" && member.id != former {
+            break;
+        }
+    }
+    succeed(&cluster[1], "table put _cluster t after v").await?;
+    let mut keys = std::collections::BTreeSet::from(["before".to_owned()]);
+    while keys.len() < 2 {
+        match next(&mut changes).await? {
+            Change::Put(entry) => keys.insert(entry.key_text().into()),
+            // The others may be down for a node that they ignore.
+            Change::Removed(entry) => keys.remove(&*entry.key_text()),
+            Change::Synced => anyhow::bail!("synced twice"),
+        };
+    }
+    drop(node);
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn watch_that_cannot_proceed_is_a_problem_until_it_does() -> anyhow::Result<()> {
+    let cluster = on_first_host(2).await?;
+    cluster.underlay()?.disable_segmentation_offload()?;
+    succeed(
+        &cluster[0],
+        &format!("table put _cluster t large {:030000}", 0),
+    )
+    .await?;
+    // A join needs less than this, and the entries more.
+    let rules =
+        "nft 'add table ip path; add chain ip path in { type filter hook input priority 0; }
+        add rule ip path in meta l4proto tcp ct bytes > 20000 drop'";
+    cluster.underlay()?.host(1).shell(rules)?;
+    let node = start_on_host(&cluster, 1).await?;
+
+    let mut changes = node.table("t")?.watch();
+
+    let names_watch = |problems: &[String]| problems.concat().contains("the watch of table t");
+    until_problems(&node, names_watch).await?;
+    cluster
+        .underlay()?
+        .host(1)
+        .shell("nft delete table ip path")?;
+    while next(&mut changes).await? != Change::Synced {}
+    until_problems(&node, <[String]>::is_empty).await?;
+    drop(node);
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn leader_that_was_cut_off_removes_no_member() -> anyhow::Result<()> {
+    let cluster = on_first_host(2).await?;
+    let node = start_on_host(&cluster, 1).await?;
+    node.network("app").await?.join("web").await?;
+
+    cluster.underlay()?.plug(0, false)?;
+    until("the member is down for the leader", async || {
+        let members = cluster[0].client().status().await?.members;
+        Ok(Observation::when(members.down == 1, String::new))
+    })
+    .await?;
+    // Longer than a member may be down.
+    tokio::time::sleep(Duration::from_secs(36)).await;
+    cluster.underlay()?.plug(0, true)?;
+
+    assert_eq!(cluster[0].client().backup().await?.members, 2);
+    cluster.until_members(2).await?;
+    drop(node);
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn node_that_is_not_reached_at_its_address_names_advertise() -> anyhow::Result<()> {
+    let cluster = on_first_host(2).await?;
+    cluster
+        .underlay()?
+        .host(1)
+        .shell("ip address add 172.17.0.2/32 dev lo")?;
+    let hidden = Node::builder().advertise("172.17.0.2:7000");
+
+    let refused = start_in(&cluster, 1, member_of(&cluster, hidden).await?).await?;
+
+    let text = refused.unwrap_err().to_string();
+    assert!(
+        text.contains("`advertise`") && !text.contains("WireGuard"),
+        "{text}"
+    );
+    cluster.end().await
+}
+
+/// Returns one daemon, and further hosts.
+async fn on_first_host(hosts: u8) -> anyhow::Result<Cluster> {
+    Cluster::start_without_dataplane_on(WEFT, (Underlay::create(hosts)?, None), 1).await
+}
+
+async fn member_of(cluster: &Cluster, builder: NodeBuilder) -> anyhow::Result<NodeBuilder> {
+    Ok(builder.join(
+        cluster[0].address(),
+        cluster[0].client().token().await?.token,
+    ))
+}
+
+async fn start_on_host(cluster: &Cluster, host: usize) -> anyhow::Result<Node> {
+    Ok(start_in(cluster, host, member_of(cluster, Node::builder()).await?).await??)
+}
+
+/// The threads of a node have the network namespace of the thread that starts it.
+async fn start_in(
+    cluster: &Cluster,
+    host: usize,
+    builder: NodeBuilder,
+) -> anyhow::Result<Result<Node, weft::node::Error>> {
+    let namespace = cluster.underlay()?.host(host).path();
+    let start = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+        Ok(runtime.block_on(builder.start()))
+    };
+    tokio::task::spawn_blocking(move || open_in(namespace, start)).await?
+}
+
+async fn until_problems(node: &Node, is_wanted: impl Fn(&[String]) -> bool) -> anyhow::Result<()> {
+    until_within(DEADLINE, "the node has the expected problems", async || {
+        let problems = node.problems().await?;
+        Ok(Observation::when(is_wanted(&problems), || {
+            problems.join("; ")
+        }))
+    })
+    .await
+}

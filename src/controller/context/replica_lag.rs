@@ -1,0 +1,68 @@
+//! Reports the networks in which this node's copy stays behind that of a live member.
+
+use std::time::Duration;
+
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    model::NetworkId,
+    netdb::{ReplicaLag, SyncFailure},
+};
+use weft_dataplane::defects;
+use weft_transport::Handle;
+
+use super::faults::{FaultInputs, FaultSource, FoundFaults};
+
+/// `docs/reference/tables.md` promises a report within 30 s of a write. The evidence may arrive some seconds after it.
+const REPORTED_AFTER: Duration = Duration::from_secs(20);
+
+pub(crate) struct ReplicaLagFaults(pub(super) Handle);
+
+impl FaultSource for ReplicaLagFaults {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        Box::pin(async move {
+            let lags = self.0.replica_lags(REPORTED_AFTER).await?;
+            let reported = lags.iter().filter(|_| !defects::is_active("hide-lag"));
+            Ok(reported.map(|lag| describe(lag, inputs)).collect())
+        })
+    }
+}
+
+fn describe(lag: &ReplicaLag, inputs: FaultInputs<'_>) -> NodeFault {
+    let mut members = inputs.members.iter();
+    let member = members.find(|named| named.member.node == lag.member);
+    let member = member.and_then(|named| named.name.as_ref());
+    let member = member.map_or_else(|| lag.member.to_string(), ToString::to_string);
+    let listed = inputs.networks.iter().find(|known| known.id == lag.network);
+    let subject = match (lag.network, listed) {
+        (NetworkId::CLUSTER, _) => "the list of members and networks".to_owned(),
+        (NetworkId::BUILT_IN, _) => format!("the tables of {}", NetworkId::BUILT_IN_NAME),
+        (_, Some(network)) => format!("the tables of network {}", network.name),
+        (id, None) => format!("the tables of network {id}"),
+    };
+    let (cause, remedy) = match lag.failure {
+        Some(SyncFailure::Unanswered) => (
+            "its TCP connections to that member fail or stall".to_owned(),
+            "check that the TCP port of Weft is open between them, and that the path carries packets of 576 bytes",
+        ),
+        Some(SyncFailure::Expired) => (
+            "the certificate of that member has expired".to_owned(),
+            "compare the clocks; if they are right, start that member with its `join` and a current token",
+        ),
+        Some(SyncFailure::Rejected(reason)) => (
+            format!(
+                "it rejects the data ({})",
+                reason.map_or("not verified", |reason| reason.as_str())
+            ),
+            "compare the clocks, and read the logs of both nodes",
+        ),
+        Some(_) | None => (
+            "the changes arrive too slowly".to_owned(),
+            "check the load of both hosts and of the link between them",
+        ),
+    };
+    let message = format!(
+        "this node's copy of {subject} has been behind {member} for more than {REPORTED_AFTER:?}, because {cause}"
+    );
+    let fault = FaultCode::Behind.problem(FaultSubject::Network(lag.network), message);
+    fault.with_remedy(": ", remedy)
+}

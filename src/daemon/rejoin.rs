@@ -1,0 +1,76 @@
+//! Gets a new certificate for a running node whose certificate has expired, for example during a long outage of the leader.
+//!
+//! Members reject that certificate, so the node cannot renew it. It joins again with its token, as it does at a start, and keeps its
+//! id and its key.
+
+use std::{net::SocketAddr, time::Duration};
+
+use anyhow::Context;
+use tokio::time::sleep;
+use weft_controller::Controller;
+use weft_store::Store;
+use weft_transport::{RetryLog, clock, join};
+
+use crate::{
+    config::{Config, read_text},
+    member,
+};
+
+/// Limit of a pause before the expiry. The clock may jump meanwhile.
+const CHECK_EVERY: Duration = Duration::from_mins(1);
+/// Time limit of one attempt, and the pause after it.
+const JOINED_WITHIN: Duration = Duration::from_secs(10);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Runs until it is dropped.
+pub(crate) async fn when_expired(
+    controller: Controller,
+    store: Store,
+    config: Config,
+    advertised: SocketAddr,
+) {
+    let log = RetryLog::default();
+    loop {
+        let left = controller.trust.certificates.time_left();
+        if left.is_zero()
+            && !controller.trust.certificates.holds_authority()
+            && let Err(error) = join_again(&controller, &store, &config, advertised, &log).await
+            && log.is_new(&error)
+        {
+            tracing::warn!(%error, "the certificate has expired, and this node cannot join again yet");
+        }
+        sleep(left.clamp(RETRY_AFTER, CHECK_EVERY)).await;
+    }
+}
+
+async fn join_again(
+    controller: &Controller,
+    store: &Store,
+    config: &Config,
+    advertised: SocketAddr,
+    log: &RetryLog,
+) -> anyhow::Result<()> {
+    let token = match (&config.token, &config.token_file) {
+        (Some(token), _) => token.0.parse()?,
+        (None, Some(path)) => read_text(path)?.parse()?,
+        (None, None) => anyhow::bail!("it has no setting `token`"),
+    };
+    let identity = store.identity()?.context("it has left its cluster")?;
+    let newcomer = member::returning(&identity, advertised)?;
+    // The members that it knows also serve if the seeds are gone.
+    let mut seeds = member::resolve(&config.join, log).await;
+    for named in controller.members.list().await? {
+        let member = named.member;
+        if !member.ours && member.state.is_alive() && seeds.len() < member::ADDED_SEEDS_MAX {
+            seeds.extend((!seeds.contains(&member.addr)).then_some(member.addr));
+        }
+    }
+    let mut rng = clock::entropy();
+    let joined = join::join_logged(&seeds, (&newcomer, &token), JOINED_WITHIN, &mut rng, log);
+    let admission = joined.await?;
+    (controller.trust.certificates)
+        .replace(&admission.credentials)
+        .await?;
+    tracing::info!(through = %admission.seed, "joined again, with a new certificate");
+    Ok(())
+}
