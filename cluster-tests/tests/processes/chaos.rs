@@ -229,6 +229,26 @@ async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Even the small segments of streams do not pass this path.
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn node_that_stays_behind_passes_only_if_its_status_says_so() -> anyhow::Result<()> {
+    let violations = async |defects: &str| {
+        let place = with_scenario("[[fault]]\ntype = 'mtu'\nmtu = 570\nnodes = 3\nfor = '40s'")?;
+        let mut chaos = chaos(&place, "--nodes 3 --seed 1 --secret --scenario s.toml");
+        chaos.env("WEFT_DEFECTS", defects);
+        let ran = run(chaos).await?;
+        let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+        anyhow::Ok(report["violations"].to_string())
+    };
+
+    let (correct, defective) = tokio::try_join!(violations(""), violations("hide-lag"))?;
+
+    assert_eq!(correct, "[]");
+    assert!(defective.contains("current_copies"), "{defective}");
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs user namespaces"]
 async fn each_defect_of_endpoints_violates_its_check() -> anyhow::Result<()> {

@@ -403,7 +403,7 @@ fn style(fault: &FaultReport) -> (Colour, &'static str) {
         FaultKind::Pause => PAUSE,
         FaultKind::FullDisk | FaultKind::LoseDisk => DISK,
         FaultKind::Partition { .. } | FaultKind::Link | FaultKind::Seeds { .. } => PARTITION,
-        FaultKind::Loss { .. } | FaultKind::Duplicate { .. } => LOSS,
+        FaultKind::Loss { .. } | FaultKind::Duplicate { .. } | FaultKind::Mtu { .. } => LOSS,
         FaultKind::Delay { .. } | FaultKind::Reorder { .. } | FaultKind::Bandwidth { .. } => DELAY,
     }
 }

@@ -149,6 +149,7 @@ pub(super) enum ChaosCheck {
     CompleteReads,
     CompleteWatches,
     ReplicationOnDemand,
+    CurrentCopies,
     Expiry,
     EndpointEntries,
     Allocations,
@@ -315,6 +316,13 @@ impl ChaosReport {
                 ),
             ),
             (
+                ChaosCheck::CurrentCopies,
+                format!(
+                    "a healthy node has a current copy ({} reads)",
+                    judged.healthy_reads
+                ),
+            ),
+            (
                 ChaosCheck::Expiry,
                 format!(
                     "entries end with their TTL, and not before ({} entries)",
@@ -396,6 +404,7 @@ impl ChaosReport {
                 ChaosCheck::CompleteReads => judged.reads > 0,
                 ChaosCheck::CompleteWatches => judged.resumed_watches > 0,
                 ChaosCheck::ReplicationOnDemand => judged.demands > 0,
+                ChaosCheck::CurrentCopies => judged.healthy_reads > 0,
                 ChaosCheck::Expiry => judged.expiring_entries > 0,
                 ChaosCheck::EndpointEntries => judged.endpoint_entries > 0,
                 ChaosCheck::Service

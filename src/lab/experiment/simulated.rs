@@ -89,7 +89,11 @@ pub(super) fn check(description: &Description, cell: &Cell) -> Result<(), TomlEr
                 | FaultKind::Duplicate { .. }
         );
         match victims {
-            _ if matches!(kind, FaultKind::Reorder { .. } | FaultKind::FullDisk) => {
+            _ if matches!(
+                kind,
+                FaultKind::Reorder { .. } | FaultKind::Mtu { .. } | FaultKind::FullDisk
+            ) =>
+            {
                 return refuse(
                     table.kind.span(),
                     "fault.type",
@@ -598,6 +602,7 @@ fn begin(world: &mut Simulation<FirstSightings>, kind: FaultKind, victims: &[usi
             .iter()
             .for_each(|node| world.step_clock(*node, step_ms.into())),
         FaultKind::Reorder { .. }
+        | FaultKind::Mtu { .. }
         | FaultKind::FullDisk
         | FaultKind::LoseDisk
         | FaultKind::Upgrade

@@ -83,6 +83,7 @@ impl FaultInjector {
             | FaultKind::Delay { .. }
             | FaultKind::Bandwidth { .. }
             | FaultKind::Duplicate { .. }
+            | FaultKind::Mtu { .. }
             | FaultKind::Reorder { .. } => self.change_links(cluster, slot).await,
         };
         begun.with_context(|| format!("cannot begin the fault \"{kind}\""))
@@ -118,6 +119,7 @@ impl FaultInjector {
             | FaultKind::Delay { .. }
             | FaultKind::Bandwidth { .. }
             | FaultKind::Duplicate { .. }
+            | FaultKind::Mtu { .. }
             | FaultKind::Reorder { .. } => remove(links).await,
         };
         ended.with_context(|| format!("cannot end the fault \"{kind}\""))
@@ -244,6 +246,9 @@ async fn apply(
         })),
         FaultKind::Duplicate { permille } => {
             return Ok(LinkFault::duplicate(host, slot, senders, permille).await?);
+        }
+        FaultKind::Mtu { bytes } => {
+            return Ok(LinkFault::limit_size(host, slot, senders, bytes.into()).await?);
         }
         FaultKind::Bandwidth { kbit_per_second } => {
             let rate =

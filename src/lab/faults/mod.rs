@@ -67,6 +67,10 @@ pub(crate) enum FaultKind {
         permille: u16,
         delay_ms: Milliseconds,
     },
+    /// Packets from and to the victims are dropped above a size, without an ICMP error.
+    Mtu {
+        bytes: u16,
+    },
     /// The wall clock jumps, and jumps back at the end.
     Clock {
         step_ms: i32,
@@ -111,6 +115,7 @@ impl FaultKind {
                 | Self::Delay { .. }
                 | Self::Bandwidth { .. }
                 | Self::Duplicate { .. }
+                | Self::Mtu { .. }
                 | Self::Reorder { .. }
         )
     }
@@ -164,6 +169,7 @@ impl FaultKind {
             | Self::Delay { .. }
             | Self::Bandwidth { .. }
             | Self::Duplicate { .. }
+            | Self::Mtu { .. }
             | Self::Reorder { .. } => sender || receiver,
             Self::Kill
             | Self::Restart
@@ -213,6 +219,7 @@ impl fmt::Display for FaultKind {
                 "reorder {} %, {delay_ms} ms",
                 f64::from(*permille) / 10.0
             ),
+            Self::Mtu { bytes } => write!(f, "MTU {bytes}"),
             Self::Clock { step_ms } => write!(f, "clock {:+} s", f64::from(*step_ms) / 1e3),
             Self::Upgrade => f.write_str("upgrade"),
             Self::Rollback => f.write_str("rollback"),

@@ -139,8 +139,14 @@ fn random_fault(rng: &mut StdRng, limits: FaultLimits, longest: Duration) -> Fau
             (FaultKind::Bandwidth { kbit_per_second }, some(limits.nodes))
         }
         11 => {
-            let permille = 100 * rng.random_range(1..=5);
-            (FaultKind::Duplicate { permille }, some(limits.nodes))
+            let kind = match rng.random_range(1..=5) {
+                2 => FaultKind::Mtu { bytes: 1_000 },
+                4 => FaultKind::Mtu { bytes: 1_400 },
+                tenths => FaultKind::Duplicate {
+                    permille: 100 * tenths,
+                },
+            };
+            (kind, some(limits.nodes))
         }
         12 => {
             let permille = 100 * rng.random_range(1..=5);
@@ -203,7 +209,7 @@ mod tests {
 
         let (all, in_containers) = (types(true), types(false));
 
-        assert_eq!(all.len(), 16, "{all:?}");
+        assert_eq!(all.len(), 17, "{all:?}");
         assert_eq!(
             Vec::from_iter(all.difference(&in_containers)),
             ["fulldisk", "lostdisk", "upgrade"]

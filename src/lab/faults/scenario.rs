@@ -22,11 +22,14 @@ const EXAMPLES: [(&str, &str); 4] = [
     ("secret", include_str!("scenarios/secret.toml")),
 ];
 const DELAY_MAX: Duration = Duration::from_secs(10);
+/// The minimum of IPv4 (RFC 791).
+const MTU_MIN: u16 = 68;
 
 /// The delay of reordered packets without the key `delay`.
 const REORDER_MS: Milliseconds = Milliseconds::new(20);
 /// The types with a main value, which has the key of that name.
-pub(crate) const VALUED_TYPES: [&str; 5] = ["loss", "delay", "bandwidth", "duplicate", "reorder"];
+pub(crate) const VALUED_TYPES: [&str; 6] =
+    ["loss", "delay", "bandwidth", "duplicate", "reorder", "mtu"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -52,6 +55,7 @@ pub(crate) struct FaultTable {
     bandwidth: Option<TomlValue>,
     duplicate: Option<TomlValue>,
     reorder: Option<TomlValue>,
+    mtu: Option<TomlValue>,
     step: Option<TomlValue>,
     program: Option<TomlValue>,
 }
@@ -138,6 +142,7 @@ impl FaultTable {
             bandwidth: None,
             duplicate: None,
             reorder: None,
+            mtu: None,
             step: None,
             program: None,
         }
@@ -156,6 +161,7 @@ impl FaultTable {
             &mut self.bandwidth,
             &mut self.duplicate,
             &mut self.reorder,
+            &mut self.mtu,
         ];
         VALUED_TYPES
             .into_iter()
@@ -250,11 +256,14 @@ impl FaultTable {
                     .as_ref()
                     .map_or(Ok(REORDER_MS), |given| millis(given, DELAY_MAX, "10s"))?,
             },
+            "mtu" => FaultKind::Mtu {
+                bytes: packet_size(&needed(&self.mtu, "mtu", "1400")?)?,
+            },
             "clock" => FaultKind::Clock {
                 step_ms: value(&needed(&self.step, "step", "-30s")?, parse_step)?,
             },
             _ => {
-                let known = "kill, restart, pause, partition, link, loss, delay, bandwidth, duplicate, reorder, clock, upgrade, rollback, replace-secret, no-seeds, stale-seeds, full-disk or lose-disk";
+                let known = "kill, restart, pause, partition, link, loss, delay, bandwidth, duplicate, reorder, mtu, clock, upgrade, rollback, replace-secret, no-seeds, stale-seeds, full-disk or lose-disk";
                 return Err(self.refused(format!("unknown type `{name:.40}`, expected {known}")));
             }
         };
@@ -265,7 +274,7 @@ impl FaultTable {
     /// Returns an error for a key of another type.
     fn check_keys(&self, name: &str) -> Result<(), TomlError> {
         let span = |value: &Option<TomlValue>| value.as_ref().map(Spanned::span);
-        let keys: [(&str, &[&str], _); 9] = [
+        let keys: [(&str, &[&str], _); 10] = [
             (
                 "direction",
                 &["partition"],
@@ -277,6 +286,7 @@ impl FaultTable {
             ("bandwidth", &["bandwidth"], span(&self.bandwidth)),
             ("duplicate", &["duplicate"], span(&self.duplicate)),
             ("reorder", &["reorder"], span(&self.reorder)),
+            ("mtu", &["mtu"], span(&self.mtu)),
             ("step", &["clock"], span(&self.step)),
             ("program", &["upgrade", "rollback"], span(&self.program)),
         ];
@@ -369,6 +379,19 @@ pub(crate) fn value<T>(
 ) -> Result<T, TomlError> {
     let parsed = parse(given.get_ref().as_str().unwrap_or_default());
     parsed.map_err(|error| TomlError::new(given.span(), error.to_string()))
+}
+
+/// Parses a number of bytes, with or without quotes.
+fn packet_size(given: &TomlValue) -> Result<u16, TomlError> {
+    let written = given.get_ref();
+    let number = (written.as_integer()).or_else(|| written.as_str()?.trim().parse().ok());
+    let bytes = number.and_then(|number| u16::try_from(number).ok());
+    bytes.filter(|bytes| *bytes >= MTU_MIN).ok_or_else(|| {
+        TomlError::new(
+            given.span(),
+            format!("expected a number of bytes from {MTU_MIN} to {}", u16::MAX),
+        )
+    })
 }
 
 fn millis(given: &TomlValue, limit: Duration, name: &str) -> Result<Milliseconds, TomlError> {

@@ -116,6 +116,18 @@ impl LinkFault {
         Self::apply(host, slot, senders, PacketAction::Queue(Box::new(schedule))).await
     }
 
+    /// As [`Self::begin`]. Packets with more bytes are dropped. A queue gets each segment of a batch alone, unlike a rule.
+    #[doc(hidden)]
+    pub async fn limit_size(
+        host: &VirtualHost,
+        slot: usize,
+        senders: Vec<Ipv4Addr>,
+        bytes: usize,
+    ) -> Result<Self, DataplaneError> {
+        let schedule = move |length| (length <= bytes).then_some(Duration::ZERO);
+        Self::apply(host, slot, senders, PacketAction::Queue(Box::new(schedule))).await
+    }
+
     /// Ends the fault, and waits until its slot is free. After a drop, its queue stays bound until the runtime has ended a task.
     #[doc(hidden)]
     pub async fn end(self) -> io::Result<()> {

@@ -6,6 +6,7 @@
 //! | complete reads | `readers` | `complete_reads` |
 //! | complete watches | `watchers` | `complete_watches` |
 //! | replication on demand | `replicators` | `replication_on_demand` |
+//! | current copies | `current_copies` | in the same file |
 //! | expiry, endpoint entries | `lifetimes` | a comparison of sets, in the same file |
 //!
 //! [`super::entries`] checks durability and convergence. Times are milliseconds since the start of the run.
@@ -15,6 +16,7 @@
 mod complete_reads;
 mod complete_watches;
 mod contenders;
+mod current_copies;
 mod last_write_wins;
 mod lifetimes;
 mod readers;
@@ -31,6 +33,7 @@ use weft_api::http::types::Blob;
 
 use self::{
     contenders::Contenders,
+    current_copies::CopyReaders,
     lifetimes::{LifetimeClients, LifetimeKind},
     readers::Readers,
     replicators::Replicators,
@@ -67,6 +70,8 @@ pub(super) struct JudgedCases {
     pub(super) demands: u64,
     /// Those of the demands that the faults made impossible.
     pub(super) impossible_demands: u64,
+    /// Reads of a node whose status had no problem.
+    pub(super) healthy_reads: u64,
     /// Entries that had to vanish or to stay.
     pub(super) expiring_entries: u64,
     pub(super) endpoint_entries: u64,
@@ -77,6 +82,7 @@ pub(super) struct GuaranteeClients {
     readers: Readers,
     watchers: Watchers,
     replicators: Replicators,
+    copies: CopyReaders,
     expiring: Option<LifetimeClients>,
     of_endpoints: Option<LifetimeClients>,
 }
@@ -94,6 +100,7 @@ impl GuaranteeClients {
             readers: Readers::new(slots, recorder),
             watchers: Watchers::start(slots, seed)?,
             replicators: Replicators::start(slots, recorder, seed),
+            copies: CopyReaders::start(slots, recorder),
             expiring: LifetimeClients::start(LifetimeKind::Ttl, slots).await,
             of_endpoints: LifetimeClients::start(LifetimeKind::Endpoint, slots).await,
         };
@@ -117,6 +124,7 @@ impl GuaranteeClients {
         let of_watches = self.watchers.check(judged, limit).await;
         let of_demands =
             replication_on_demand::check(&self.replicators.take(), round, &report.nodes, judged);
+        let of_copies = self.copies.check(judged);
         let disturbances = complete_reads::Disturbances {
             faults: round,
             regarded_down: views.regarded_down_since(reads.since_ms),
@@ -141,6 +149,7 @@ impl GuaranteeClients {
         report.add_result(ChaosCheck::CompleteReads, of_reads);
         report.add_result(ChaosCheck::CompleteWatches, of_watches);
         report.add_result(ChaosCheck::ReplicationOnDemand, of_demands);
+        report.add_result(ChaosCheck::CurrentCopies, of_copies);
         if report.is_clean() {
             let prepared = self.prepare_round(limit).await;
             let prepared =
