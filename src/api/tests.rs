@@ -173,6 +173,33 @@ async fn too_long_body_is_rejected() {
     assert_eq!(code(&refused), Code::TooLarge);
 }
 
+#[tokio::test]
+async fn client_that_reads_only_after_sending_gets_the_error_for_an_oversized_request() {
+    let routes = Router::new()
+        .route("/v1/networks", post(create))
+        .route("/v1/leave", post(async || "left"));
+    let served = Served::start(routes).await;
+    let length = 8 * 1024 * 1024;
+    let text = "x".repeat(length);
+    let whole = format!("content-length: {length}\r\n\r\n{text}");
+    let chunked = format!("transfer-encoding: chunked\r\n\r\n{length:x}\r\n{text}\r\n0\r\n\r\n");
+    let announced = format!("expect: 100-continue\r\ncontent-length: {length}\r\n\r\n");
+
+    for path in ["/v1/networks", "/v1/leave", "/v1/unknown"] {
+        for rest in [&whole, &chunked, &announced] {
+            let request = format!("POST {path} HTTP/1.1\r\nhost: w\r\n{rest}");
+
+            let answer = served.raw(&request).await;
+
+            assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
+            assert!(answer.contains(r#""code":"too_large""#), "{answer}");
+        }
+    }
+    let long_head = format!("GET /v1/leave HTTP/1.1\r\nhost: {text}\r\n\r\n");
+    let answer = served.raw(&long_head).await;
+    assert!(answer.starts_with("HTTP/1.1 431"), "{answer}");
+}
+
 /// Otherwise the server closes the connection before the client has sent the body.
 #[tokio::test]
 async fn request_is_answered_after_its_body_even_if_the_handler_needs_none() {

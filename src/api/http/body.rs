@@ -1,37 +1,49 @@
-//! Reads the body of each request before its handler runs.
+//! Reads the body of each request before its handler runs, and refuses one that is too long.
 //!
-//! Many handlers need no body. If they answered before the client has sent it, the server would close the connection, and a client
-//! that sends head and body separately would fail with a broken pipe.
+//! Many handlers need no body. If they answered before the client has sent it, the server would close the connection, which the
+//! client may want to use again.
 
 use axum::{
-    Error,
-    body::{Body, Bytes},
+    body::{Body, HttpBody},
     extract::Request,
+    http::header::CONNECTION,
     middleware::Next,
-    response::Response,
+    response::{IntoResponse, Response},
 };
-use futures_util::{Stream, StreamExt, stream};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 
-use super::unix_server::BODY_MAX;
+use super::error::{Code, Failure};
 
-/// Reads the complete body, or slightly more than the limit: then the handler that needs the body rejects it.
+/// Maximum length of a request body, in bytes: more than a value of 64 KiB in base64. A longer one gets the error `too_large`.
+pub(super) const BODY_MAX: usize = 1024 * 1024;
+
+/// Runs the handler with the complete body.
 pub(super) async fn read_first(request: Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
-    let mut rest = body.into_data_stream().fuse();
-    let read = read(&mut rest).await;
-    let body = Body::from_stream(stream::iter(read).chain(rest));
-    next.run(Request::from_parts(head, body)).await
+    match read(body).await {
+        Ok(body) => next.run(Request::from_parts(head, body)).await,
+        // No request can follow the unread rest of the body.
+        Err(failure) => ([(CONNECTION, "close")], failure).into_response(),
+    }
 }
 
-async fn read(
-    body: &mut (impl Stream<Item = Result<Bytes, Error>> + Unpin),
-) -> Vec<Result<Bytes, Error>> {
-    let (mut read, mut length) = (Vec::new(), 0);
-    while length <= BODY_MAX
-        && let Some(part) = body.next().await
-    {
-        length += part.as_ref().map_or(0, Bytes::len);
-        read.push(part);
+async fn read(body: Body) -> Result<Body, Failure> {
+    if body.size_hint().lower() > BODY_MAX as u64 {
+        return Err(too_large());
     }
-    read
+    match Limited::new(body, BODY_MAX).collect().await {
+        Ok(read) => Ok(read.to_bytes().into()),
+        Err(error) if error.is::<LengthLimitError>() => Err(too_large()),
+        Err(error) => {
+            let message = format!("cannot read the body of the request: {error}");
+            Err(Failure::new(Code::BadRequest, message))
+        }
+    }
+}
+
+/// Returns the error for a body above [`BODY_MAX`].
+pub(super) fn too_large() -> Failure {
+    let message =
+        format!("the body of the request is too long: at most {BODY_MAX} bytes are allowed");
+    Failure::new(Code::TooLarge, message)
 }

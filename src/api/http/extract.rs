@@ -11,8 +11,8 @@ use axum::{
 use serde::de::DeserializeOwned;
 
 use super::{
+    body::too_large,
     error::{Code, Failure},
-    unix_server::BODY_MAX,
 };
 
 /// A JSON body.
@@ -54,12 +54,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathPar
 impl From<JsonRejection> for Failure {
     fn from(rejection: JsonRejection) -> Self {
         if rejection.status() == Code::TooLarge.status() {
-            return Self::new(
-                Code::TooLarge,
-                format!(
-                    "the body of the request is too long: at most {BODY_MAX} bytes are allowed"
-                ),
-            );
+            return too_large();
         }
         Self::new(Code::BadRequest, rejection.body_text())
     }

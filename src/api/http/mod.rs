@@ -19,6 +19,7 @@ mod error_codes;
 pub(super) mod extract;
 mod health;
 pub mod ipam;
+mod lingering;
 mod local;
 pub mod members;
 mod metric_help;

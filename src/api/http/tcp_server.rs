@@ -24,7 +24,8 @@ use weft_transport::{BindError, listen_tcp};
 
 use super::{
     extract::with_fallbacks,
-    unix_server::{DRAIN, WriteTimeoutStream, with_body_limit},
+    lingering::LingeringStream,
+    unix_server::{DRAIN, WriteTimeoutStream, with_layers},
 };
 
 /// Maximum number of open connections of one server; further ones wait until another one ends.
@@ -69,7 +70,7 @@ impl TcpServer {
     ) where
         F: Future<Output = io::Result<TlsStream<TcpStream>>> + Send + 'static,
     {
-        let routes = with_body_limit(with_fallbacks(routes));
+        let routes = with_layers(with_fallbacks(routes));
         self.serve(routes, handshake, stop).await;
     }
 
@@ -100,7 +101,7 @@ impl TcpServer {
                 let served = async {
                     let stream = timeout(IDLE_MAX, accepted).await??;
                     let stream = WriteTimeoutStream::new(stream, CancellationToken::new(), slot);
-                    respond(stream, routes, stop).await
+                    respond(LingeringStream::new(stream, stop.clone()), routes, stop).await
                 };
                 if let Err(error) = served.await {
                     tracing::debug!(%client, %error, "HTTP connection closed");

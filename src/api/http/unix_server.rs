@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use axum::{Router, extract::DefaultBodyLimit, middleware, serve::Listener};
+use axum::{Router, middleware, serve::Listener};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{UnixListener, UnixStream},
@@ -23,12 +23,10 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::{body, extract};
+use super::{body, extract, lingering::LingeringStream};
 
 /// Maximum number of open connections; further ones wait until another one ends.
 pub(super) const CONNECTIONS_MAX: usize = 1_024;
-/// Maximum length of a request body, in bytes: more than a value of 64 KiB in base64.
-pub(super) const BODY_MAX: usize = 1024 * 1024;
 /// Maximum time for which a client may leave a response unread; then its connection is closed.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(30);
 /// Time for open requests to finish when the daemon stops.
@@ -241,7 +239,7 @@ pub async fn serve_without_fallbacks(
     routes: Router,
     stop: CancellationToken,
 ) {
-    let routes = with_body_limit(routes);
+    let routes = with_layers(routes);
     let socket = listening.path.display().to_string();
     // axum does not close open connections at the end; this token does.
     let cut = CancellationToken::new();
@@ -249,6 +247,7 @@ pub async fn serve_without_fallbacks(
     let bounded = BoundedListener {
         slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         listening,
+        stop: stop.clone(),
         cut,
     };
     let stopped = stop.clone();
@@ -270,32 +269,32 @@ pub async fn serve_without_fallbacks(
     }
 }
 
-/// Reads the body of each request, up to [`BODY_MAX`], before its handler runs.
-pub(super) fn with_body_limit(routes: Router) -> Router {
-    routes
-        .layer(middleware::from_fn(body::read_first))
-        .layer(DefaultBodyLimit::max(BODY_MAX))
+/// Adds the layers that the Unix socket and the TCP port have in common.
+pub(super) fn with_layers(routes: Router) -> Router {
+    routes.layer(middleware::from_fn(body::read_first))
 }
 
 /// A listener with a limited number of connections.
 struct BoundedListener {
     slots: Arc<Semaphore>,
     listening: UnixServer,
+    stop: CancellationToken,
     cut: CancellationToken,
 }
 
 impl Listener for BoundedListener {
-    type Io = WriteTimeoutStream;
+    type Io = LingeringStream<WriteTimeoutStream>;
     type Addr = ();
 
-    async fn accept(&mut self) -> (WriteTimeoutStream, ()) {
+    async fn accept(&mut self) -> (Self::Io, ()) {
         let slot = Arc::clone(&self.slots)
             .acquire_owned()
             .await
             .expect("the semaphore is never closed");
         // axum's `accept` retries after errors such as too many open files.
         let (stream, _unnamed) = Listener::accept(&mut self.listening.listener).await;
-        (WriteTimeoutStream::new(stream, self.cut.clone(), slot), ())
+        let stream = WriteTimeoutStream::new(stream, self.cut.clone(), slot);
+        (LingeringStream::new(stream, self.stop.clone()), ())
     }
 
     fn local_addr(&self) -> io::Result<()> {
