@@ -2,17 +2,20 @@
 
 use axum::{
     Json, Router,
+    body::Bytes,
     extract::{
         FromRequest, FromRequestParts, Path, Query, Request,
         rejection::{JsonRejection, PathRejection, QueryRejection},
     },
     http::{Method, Uri, request::Parts},
 };
+use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 
 use super::{
     body::too_large,
     error::{Code, Failure},
+    integers,
 };
 
 /// A JSON body.
@@ -22,7 +25,16 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
-        let Json(body) = Json::<T>::from_request(request, state).await?;
+        let (head, body) = request.into_parts();
+        let bytes = Bytes::from_request(Request::from_parts(head.clone(), body), state).await;
+        let bytes = bytes.map_err(JsonRejection::from)?;
+        let request = Request::from_parts(head, bytes.clone().into());
+        let Json(body) = match Json::<T>::from_request(request, state).await {
+            Err(rejection @ JsonRejection::JsonDataError(_)) => {
+                Json::from_bytes(integers::in_json(&bytes).ok_or(rejection)?.as_bytes())?
+            }
+            parsed => parsed?,
+        };
         Ok(Self(body))
     }
 }
@@ -30,11 +42,15 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 /// The query parameters.
 pub(crate) struct QueryString<T>(pub(crate) T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryString<T> {
+impl<S: Send + Sync, T: DeserializeOwned + JsonSchema> FromRequestParts<S> for QueryString<T> {
     type Rejection = Failure;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
-        let Query(query) = Query::<T>::from_request_parts(parts, state).await?;
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Failure> {
+        let Query(query) = Query::try_from_uri(&parts.uri).or_else(|rejection| {
+            let query = integers::in_query::<T>(parts.uri.query().unwrap_or_default());
+            let uri = format!("/?{query}").parse().or(Err(rejection))?;
+            Query::try_from_uri(&uri)
+        })?;
         Ok(Self(query))
     }
 }

@@ -18,6 +18,7 @@ mod error;
 mod error_codes;
 pub(super) mod extract;
 mod health;
+mod integers;
 pub mod ipam;
 mod lingering;
 mod local;
