@@ -36,6 +36,7 @@ mod responses;
 mod route_help;
 mod route_table;
 mod routes;
+mod schema_forms;
 pub mod services;
 pub mod sse;
 mod stream;

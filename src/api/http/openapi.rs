@@ -8,8 +8,9 @@ use super::{
     error::{ErrorBody, Failure},
     extract::{Body, PathParams, QueryString},
     parameters::{ParameterNames, fields},
-    responses::{Created, Events, Exposition, LargeJson},
+    responses::{Created, Events, Exposition, JsonObject, LargeJson},
     route_help::DESCRIPTIONS,
+    schema_forms::{allow_unknown_values, enumerations, simplify},
 };
 
 /// A route with one method.
@@ -36,6 +37,7 @@ pub(super) struct OperationBuilder<'a> {
 pub(super) fn document<'a>(operations: impl Iterator<Item = &'a Operation>) -> Value {
     let mut settings = SchemaSettings::draft2020_12();
     settings.definitions_path = "/components/schemas".into();
+    settings.transforms.push(Box::new(simplify));
     let mut requests = settings.clone().for_deserialize().into_generator();
     let mut responses = settings.for_serialize().into_generator();
     let mut paths = json!({});
@@ -60,13 +62,20 @@ pub(super) fn document<'a>(operations: impl Iterator<Item = &'a Operation>) -> V
     }
     // For a type in both, the schema of requests applies: it also accepts every response.
     let mut schemas = responses.take_definitions(true);
+    let of_responses = Vec::from_iter(schemas.keys().cloned());
     schemas.extend(requests.take_definitions(true));
+    let enumerations = enumerations(&schemas);
+    for name in &of_responses {
+        if let Ok(schema) = <&mut Schema>::try_from(&mut schemas[name]) {
+            allow_unknown_values(schema, &enumerations);
+        }
+    }
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Weft",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The control API of a node. New versions add fields and error codes.",
+            "description": "The control API of a node. New versions add fields, error codes and values of other enumerations.",
         },
         "paths": paths,
         "components": { "schemas": schemas },
@@ -230,6 +239,12 @@ impl<T: JsonSchema> Describe for Json<T> {
     }
 }
 
+impl Describe for JsonObject {
+    fn add_to(description: &mut OperationBuilder<'_>) {
+        description.add_json::<Map<String, Value>>("200", "Success.");
+    }
+}
+
 impl<T: JsonSchema> Describe for LargeJson<T> {
     fn add_to(description: &mut OperationBuilder<'_>) {
         description.add_json::<T>("200", "Success.");
@@ -266,6 +281,8 @@ impl<T: JsonSchema> Describe for Events<T> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+
+    use serde_json::{Map, Value, json};
 
     use crate::http::{route_help::DESCRIPTIONS, routes::table};
 
@@ -310,11 +327,55 @@ mod tests {
     fn each_error_code_is_described_with_its_status() {
         let document = table().document();
 
-        let codes = &document["components"]["schemas"]["Code"]["oneOf"];
-        for code in codes.as_array().unwrap() {
-            let text = code["description"].as_str().unwrap();
-            assert!(text.contains("HTTP status"), "{code}");
+        let codes = &document["components"]["schemas"]["Code"];
+        let text = codes["description"].as_str().unwrap();
+        for code in codes["enum"].as_array().unwrap() {
+            let start = format!("- `{}`: ", code.as_str().unwrap());
+            let line = text.lines().find(|line| line.starts_with(&start));
+            assert!(line.unwrap().contains("HTTP status"), "{code}");
         }
+    }
+
+    #[test]
+    fn document_has_no_form_that_generators_refuse_or_misread() {
+        let document = table().document();
+
+        for part in parts(&document) {
+            let variants = part["oneOf"].as_array().map_or(&[][..], Vec::as_slice);
+            assert!(
+                variants.iter().all(|variant| variant["type"] != "string"),
+                "{part}"
+            );
+            assert!(
+                variants.is_empty() || part["properties"].is_null(),
+                "{part}"
+            );
+            assert!(part["patternProperties"].is_null(), "{part}");
+            assert!(!part["schema"].is_boolean(), "{part}");
+        }
+    }
+
+    #[test]
+    fn each_enumeration_in_a_response_allows_unknown_values() {
+        let document = table().document();
+        let responses = parts(&document["paths"]).into_iter();
+        let mut pending = Vec::from_iter(responses.map(|part| &part["responses"]));
+        let mut seen = BTreeSet::new();
+
+        while let Some(schema) = pending.pop() {
+            assert!(schema["enum"].is_null(), "{schema}");
+            if schema["anyOf"][1] == json!({ "type": "string" }) {
+                continue;
+            }
+            pending.extend(children(schema));
+            if let Some(target) = schema["$ref"].as_str()
+                && seen.insert(target)
+            {
+                pending.push(document.pointer(&target[1..]).unwrap());
+            }
+        }
+
+        assert!(seen.contains("#/components/schemas/Failure"));
     }
 
     #[test]
@@ -328,5 +389,16 @@ mod tests {
         {
             assert!(!name.ends_with('2'), "{name}: add #[schemars(rename)]");
         }
+    }
+
+    /// Returns a value and all values in it.
+    fn parts(value: &Value) -> Vec<&Value> {
+        let inner = children(value).flat_map(parts);
+        inner.chain([value]).collect()
+    }
+
+    fn children(value: &Value) -> impl Iterator<Item = &Value> {
+        let fields = value.as_object().into_iter().flat_map(Map::values);
+        fields.chain(value.as_array().into_iter().flatten())
     }
 }

@@ -25,6 +25,15 @@ impl<T: Serialize> IntoResponse for Created<T> {
     }
 }
 
+/// A JSON object in the format of another specification.
+pub(super) struct JsonObject(pub(super) serde_json::Value);
+
+impl IntoResponse for JsonObject {
+    fn into_response(self) -> Response {
+        Json(self.0).into_response()
+    }
+}
+
 /// A `T` in JSON. It is encoded in a thread that may block, so that other requests continue.
 pub(super) struct LargeJson<T>(Response, PhantomData<T>);
 

@@ -25,7 +25,7 @@ use super::{
     health,
     ipam::Pool,
     metrics,
-    responses::{Created, Events, Exposition},
+    responses::{Created, Events, Exposition, JsonObject},
     route_table::Routes,
     transitions::{self, ExtendedMemberEvent, ExtendedMemberQuery},
     types::{
@@ -429,6 +429,6 @@ pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failur
     ))
 }
 
-async fn openapi() -> Json<serde_json::Value> {
-    Json(table().document())
+async fn openapi() -> JsonObject {
+    JsonObject(table().document())
 }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::{
     error::Failure,
     extract::{Body, PathParams, QueryString},
-    responses::Created,
+    responses::{Created, JsonObject},
     route_table::Routes,
     routes::{Api, JsonResult},
 };
@@ -137,9 +137,9 @@ async fn prometheus(
 async fn traefik(
     State(api): State<Api>,
     QueryString(query): QueryString<DiscoveryQuery>,
-) -> JsonResult<serde_json::Value> {
+) -> Result<JsonObject, Failure> {
     let endpoints = api.controller.services.labelled(query.network.as_deref());
-    Ok(Json(serde_json::json!(discovery::traefik(
+    Ok(JsonObject(serde_json::json!(discovery::traefik(
         &endpoints.await?
     ))))
 }
