@@ -14,6 +14,8 @@ use weft_core::{
 
 use super::{
     error::Failure,
+    event_source::EventSourceQuery,
+    extract::QueryString,
     responses::Events,
     routes::{Api, slot},
     transitions::{self, Transition},
@@ -73,13 +75,32 @@ pub enum EventSubject {
     },
 }
 
-pub(super) async fn watch(State(api): State<Api>) -> Result<Events<ClusterEvent>, Failure> {
+impl EventSubject {
+    /// Returns the value of the field `event`.
+    fn event_type(&self) -> &'static str {
+        match self {
+            Self::Synced => "synced",
+            Self::Member(_) => "member",
+            Self::Network { .. } => "network",
+            Self::Service { .. } => "service",
+            Self::Endpoint { .. } => "endpoint",
+            Self::Readiness { .. } => "readiness",
+        }
+    }
+}
+
+pub(super) async fn watch(
+    State(api): State<Api>,
+    QueryString(query): QueryString<EventSourceQuery>,
+) -> Result<Events<ClusterEvent>, Failure> {
+    // Released clients listen for `message`, which an event with a type would not reach.
+    let has_types = query.eventsource;
     let state = (
         api.controller.watch_cluster(),
         api.stop.clone(),
         slot(&api)?,
     );
-    let events = stream::unfold(state, |(mut changes, stop, slot)| async move {
+    let events = stream::unfold(state, move |(mut changes, stop, slot)| async move {
         let event = loop {
             let change = stop.run_until_cancelled(changes.next()).await?.ok()?;
             let id = change.id();
@@ -88,7 +109,11 @@ pub(super) async fn watch(State(api): State<Api>) -> Result<Events<ClusterEvent>
             }
         };
         let data = serde_json::to_string(&event).expect("these types have string keys");
-        Some((Ok(Event::default().data(data)), (changes, stop, slot)))
+        let mut sent = Event::default().data(data);
+        if has_types {
+            sent = sent.event(event.subject.event_type());
+        }
+        Some((Ok(sent), (changes, stop, slot)))
     });
     Ok(Events::new(events))
 }

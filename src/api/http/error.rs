@@ -1,7 +1,7 @@
 //! Errors of the control API: code, message, HTTP status and exit code.
 
 use axum::{
-    Json,
+    Extension, Json,
     http::StatusCode,
     response::{IntoResponse, Response},
 };
@@ -181,7 +181,14 @@ impl Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        (self.code.status(), Json(ErrorBody { error: self })).into_response()
+        // Layers read the error from the extension.
+        let extension = Extension(self.clone());
+        (
+            self.code.status(),
+            extension,
+            Json(ErrorBody { error: self }),
+        )
+            .into_response()
     }
 }
 

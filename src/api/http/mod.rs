@@ -16,6 +16,7 @@ pub mod encryption;
 mod endpoints;
 mod error;
 mod error_codes;
+mod event_source;
 pub(super) mod extract;
 mod health;
 mod integers;

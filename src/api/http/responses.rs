@@ -1,6 +1,6 @@
 //! Response types that state their status and content, so that the OpenAPI document follows from the signature of a handler.
 
-use std::{convert::Infallible, marker::PhantomData};
+use std::{convert::Infallible, marker::PhantomData, time::Duration};
 
 use axum::{
     Json,
@@ -15,6 +15,9 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::error::{Code, Failure};
+
+/// Interval at which an idle watch sends a comment.
+pub(super) const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(15);
 
 /// A new object in JSON, with status 201.
 pub(super) struct Created<T>(pub(super) T);
@@ -60,7 +63,7 @@ impl<T> Events<T> {
     pub(super) fn new(
         events: impl Stream<Item = Result<Event, Infallible>> + Send + 'static,
     ) -> Self {
-        let events = Sse::new(events).keep_alive(KeepAlive::default());
+        let events = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_EVERY));
         Self(events.into_response(), PhantomData)
     }
 }

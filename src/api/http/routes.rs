@@ -27,6 +27,7 @@ use super::{
     metrics,
     responses::{Created, Events, Exposition, JsonObject},
     route_table::Routes,
+    stream::first_synced,
     transitions::{self, ExtendedMemberEvent, ExtendedMemberQuery},
     types::{
         CreateNetwork, Driver, Endpoint, HAS_ALLOCATOR, Leave, Left, ListedNetwork, Network,
@@ -313,7 +314,8 @@ async fn watch_members(
     if query.labels {
         watch.request_labels();
     }
-    let events = transitions::events(watch, from, slot, api.stop);
+    let synced = first_synced(from, query.eventsource);
+    let events = transitions::events(watch, synced, slot, api.stop);
     Ok(Events::new(events))
 }
 

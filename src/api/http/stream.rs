@@ -11,8 +11,16 @@ use weft_transport::{self as runtime, Watcher};
 
 use super::{types::WatchEvent, views};
 
-/// The id of the event `lagged`. No history contains this revision, so a client that is interrupted in the following list gets a new one.
-pub(super) const LAGGED_ID: &str = "0";
+/// The id of `lagged` and of the items of a list. No history contains this revision, so a client that is interrupted in a list gets
+/// `lagged` and a new one.
+pub(super) const IN_LIST: u64 = 0;
+
+/// Returns the revision of the event `synced` that begins a resumed watch.
+///
+/// An `EventSource` gets none after an interrupted list, which would then appear complete. Released clients always expect one.
+pub(super) fn first_synced(from: Option<u64>, is_event_source: bool) -> Option<u64> {
+    from.filter(|&from| from != IN_LIST || !is_event_source)
+}
 
 /// Events to send before the watcher is polled again.
 #[derive(Default)]
@@ -36,14 +44,14 @@ struct EntryWatchState {
 /// Entries of a snapshot are converted one by one while the client reads.
 pub(super) fn events(
     watcher: Watcher,
-    from: Option<u64>,
+    first_synced: Option<u64>,
     slot: OwnedSemaphorePermit,
     stop: CancellationToken,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let following = EntryWatchState {
         watcher,
         pending: PendingEvents {
-            synced: from,
+            synced: first_synced,
             ..PendingEvents::default()
         },
         is_detached: false,
@@ -100,10 +108,10 @@ fn sse_event(event: &WatchEvent) -> Event {
     let data = serde_json::to_string(event).expect("these types have string keys");
     let named = Event::default().data(data);
     match event {
-        WatchEvent::Entry(_) => named.event("entry"),
+        WatchEvent::Entry(_) => named.event("entry").id(IN_LIST.to_string()),
         WatchEvent::Synced { revision } => named.event("synced").id(revision.to_string()),
         WatchEvent::Change(change) => named.event("change").id(change.revision.to_string()),
         WatchEvent::State { .. } => named.event("state"),
-        WatchEvent::Lagged => named.event("lagged").id(LAGGED_ID),
+        WatchEvent::Lagged => named.event("lagged").id(IN_LIST.to_string()),
     }
 }

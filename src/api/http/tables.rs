@@ -17,7 +17,7 @@ use super::{
     stream,
     types::{
         AppliedOn, Blob, Encoding, Entry, KeyQuery, PutEntries, PutMode, Table, WaitQuery,
-        WatchEvent, WatchQuery,
+        WatchEvent,
     },
     views,
 };
@@ -26,6 +26,26 @@ use super::{
 const ENTRY: &str = "/networks/{network}/tables/{table}/entries";
 /// How long a request waits for other nodes by default.
 const WAIT_DEFAULT: Duration = Duration::from_secs(10);
+
+// The released `WatchQuery` cannot get further fields.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ExtendedWatchQuery {
+    /// The network, by name or id.
+    network: String,
+    /// Only this table.
+    table: Option<TableName>,
+    /// Only keys with this prefix.
+    prefix: Option<String>,
+    /// Encoding of the prefix.
+    #[serde(default)]
+    encoding: Encoding,
+    /// Resume after this revision instead of listing the entries, if the history still contains it.
+    from: Option<u64>,
+    /// For a standard `EventSource`: the watch waits instead of failing with 503.
+    #[serde(default)]
+    eventsource: bool,
+}
 
 #[derive(Deserialize, JsonSchema)]
 struct ListQuery {
@@ -95,7 +115,7 @@ pub(super) fn routes() -> Routes {
 async fn watch(
     State(api): State<Api>,
     headers: HeaderMap,
-    QueryString(query): QueryString<WatchQuery>,
+    QueryString(query): QueryString<ExtendedWatchQuery>,
 ) -> Result<Events<WatchEvent>, Failure> {
     let slot = slot(&api)?;
     let prefix = bytes(query.prefix.as_deref().unwrap_or_default(), query.encoding)?;
@@ -105,7 +125,8 @@ async fn watch(
         .tables
         .watch(&query.network, query.table, prefix.0.to_vec(), from)
         .await?;
-    let events = stream::events(watcher, from, slot, api.stop);
+    let synced = stream::first_synced(from, query.eventsource);
+    let events = stream::events(watcher, synced, slot, api.stop);
     Ok(Events::new(events))
 }
 

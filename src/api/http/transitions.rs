@@ -16,7 +16,7 @@ use weft_core::{
 
 use super::{
     members::{self, Member, MemberState},
-    stream::LAGGED_ID,
+    stream::IN_LIST,
 };
 
 pub use weft_controller::MemberLabels;
@@ -161,9 +161,12 @@ pub(super) struct ExtendedMemberQuery {
     /// Whether to send the event `labels`.
     #[serde(default)]
     pub(super) labels: bool,
+    /// For a standard `EventSource`: the watch waits instead of failing with 503.
+    #[serde(default)]
+    pub(super) eventsource: bool,
 }
 
-/// Query of `GET /v1/watch/members`, without `labels`.
+/// Query of `GET /v1/watch/members`, without `labels` and `eventsource`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberWatchQuery {
@@ -243,14 +246,14 @@ struct MemberWatchState {
 /// Returns the events of a watch, until the daemon stops.
 pub(super) fn events(
     watch: MemberWatch,
-    from: Option<u64>,
+    first_synced: Option<u64>,
     slot: OwnedSemaphorePermit,
     stop: CancellationToken,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let following = MemberWatchState {
         watch,
         pending: Vec::new().into_iter(),
-        synced: from,
+        synced: first_synced,
         stop,
         _slot: slot,
     };
@@ -301,12 +304,12 @@ fn sse_event(event: &ExtendedMemberEvent) -> Event {
         return named.event("labels");
     };
     match &**event {
-        MemberEvent::Member(_) => named.event("member"),
+        MemberEvent::Member(_) => named.event("member").id(IN_LIST.to_string()),
         MemberEvent::Synced { revision } => named.event("synced").id(revision.to_string()),
         MemberEvent::Transition(transition) => match transition.revision {
             Some(revision) => named.event("transition").id(revision.to_string()),
             None => named.event("transition"),
         },
-        MemberEvent::Lagged => named.event("lagged").id(LAGGED_ID),
+        MemberEvent::Lagged => named.event("lagged").id(IN_LIST.to_string()),
     }
 }

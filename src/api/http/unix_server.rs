@@ -23,7 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::{body, extract, lingering::LingeringStream};
+use super::{body, event_source, extract, lingering::LingeringStream};
 
 /// Maximum number of open connections; further ones wait until another one ends.
 pub(super) const CONNECTIONS_MAX: usize = 1_024;
@@ -271,7 +271,9 @@ pub async fn serve_without_fallbacks(
 
 /// Adds the layers that the Unix socket and the TCP port have in common.
 pub(super) fn with_layers(routes: Router) -> Router {
-    routes.layer(middleware::from_fn(body::read_first))
+    routes
+        .layer(middleware::from_fn(event_source::replace_errors))
+        .layer(middleware::from_fn(body::read_first))
 }
 
 /// A listener with a limited number of connections.
