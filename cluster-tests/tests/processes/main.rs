@@ -48,6 +48,7 @@ mod secret_allocator;
 mod secret_files;
 mod settings;
 mod stalls;
+mod standard_clients;
 mod tables;
 mod trust;
 mod versions;
