@@ -68,6 +68,12 @@ impl FaultyDisk {
         self.state().room = bytes;
     }
 
+    /// Returns whether a write has used the last free byte.
+    #[cfg(test)]
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.state().room == Some(0)
+    }
+
     /// Sets the number of operations until the power failure.
     pub fn set_operations_until_power_failure(&self, operations: u64) {
         self.state().power = Some(operations);
@@ -234,8 +240,8 @@ impl StorageBackend for FaultyDisk {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let more = len.saturating_sub(self.len()?);
-        self.change(DiskChange::Length(len), more)
+        // The file is sparse, so only writes need space.
+        self.change(DiskChange::Length(len), 0)
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -506,15 +506,15 @@ fn write_is_on_a_full_disk_exactly_if_it_was_acknowledged() {
     let content = fs::read(file(&directory)).unwrap();
     let mut large = endpoint(2, true);
     large.entries.push(entry("large", &[7; 34_000]));
-    let mut outcomes = [0; 2];
-    for free in (0..140_000).step_by(4_096) {
+    let mut completed_by_chance = 0;
+    for free in (0..140_000).step_by(2_000) {
         let disk = FaultyDisk::with_content(content.clone());
         let store = disk.store(directory.path()).unwrap();
-        // This also gives the file its size.
         store.put_endpoint(&endpoint(1, true)).unwrap();
 
         disk.set_free_space(Some(free));
         let written = store.put_endpoint(&large);
+        completed_by_chance += usize::from(written.is_ok() && disk.is_exhausted());
         let shown = store.endpoints().unwrap();
         drop(store);
 
@@ -526,9 +526,8 @@ fn write_is_on_a_full_disk_exactly_if_it_was_acknowledged() {
         );
         assert_eq!(stored.len(), 1 + usize::from(written.is_ok()), "{free}");
         assert_eq!(shown, stored, "{free}");
-        outcomes[usize::from(written.is_ok())] += 1;
     }
-    assert!(!outcomes.contains(&0), "{outcomes:?}");
+    assert!(completed_by_chance > 0);
 }
 
 #[test]
