@@ -42,7 +42,7 @@ use crate::{
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// The least time that a node without a data directory waits until the members have noticed the end of its predecessor with the same name.
+/// The least time that a new node waits until the members have noticed the end of its predecessor with the same name.
 const NAME_FREE_WITHIN: Duration = Duration::from_secs(15);
 /// Limit of the members that a node adds to its seeds when it joins again.
 pub(super) const ADDED_SEEDS_MAX: usize = 16;
@@ -382,6 +382,12 @@ async fn join_seeds(
             }
             Err(JoinError::Refused(JoinRefusal::NameTaken { .. }))
                 if newcomer.node.is_ephemeral() && started.elapsed() < name_free_within =>
+            {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            // A replica starts directly after the end of its predecessor.
+            Err(JoinError::Refused(JoinRefusal::NotDown { .. }))
+                if started.elapsed() < name_free_within =>
             {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
