@@ -105,7 +105,9 @@ async fn raft_continues_after_the_file_system_was_read_only() -> anyhow::Result<
 
     put.refused(1, &["the outcome is unknown"])?;
     assert!(during.is_err());
-    cluster.end().await
+    // The failed put was logged as an error.
+    cluster.stop_quietly();
+    Ok(())
 }
 
 /// On a full disk, the write of the small member list may still find free pages in the data file. So the syncs fail instead.
