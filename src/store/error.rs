@@ -65,9 +65,9 @@ pub enum StoreError {
         /// The file.
         path: PathBuf,
     },
-    /// The daemon's user has no permission for the file.
+    /// The daemon's user has no permission for the file, or the file system is read-only.
     #[error(
-        "no permission to read and write {}: run weft as the owner of the file, or choose another --data-dir",
+        "no permission to read and write {}: run weft as the owner of the file, check that the file system is not read-only, or choose another --data-dir",
         path.display()
     )]
     Denied {
