@@ -2,12 +2,13 @@
 
 use std::{fs, io::Cursor, time::Duration};
 
+use futures_util::FutureExt;
 use openraft::{
     RaftSnapshotBuilder,
     storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
     testing::log_id,
 };
-use redb::ReadableTable;
+use redb::{ReadableTable, TableDefinition, TableHandle};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -298,6 +299,36 @@ async fn voter_continues_after_a_failed_sync() {
         assert_ne!(cluster.raft(1).status().role, Role::Stopped);
         cluster.create(1, "second").await;
     }
+}
+
+#[tokio::test]
+async fn raft_returns_the_cause_of_its_end_on_a_damaged_log() {
+    let mut cluster = RaftRig::new(1, Duration::from_millis(600));
+    cluster.propose_within(Duration::from_secs(1));
+    cluster.init_cluster(1).await;
+    let raft = cluster.raft(1);
+
+    let damaged = cluster.store(1).write(|transaction| {
+        transaction.delete_table(LOG)?;
+        transaction.open_table(TableDefinition::<u8, u8>::new(LOG.name()))?;
+        Ok(())
+    });
+    damaged.unwrap();
+    let (proposed, cause) = tokio::join!(raft.propose(network("first")), raft.until_failed());
+
+    assert!(proposed.is_err());
+    assert!(cause.contains("is damaged"), "{cause}");
+}
+
+#[tokio::test]
+async fn shutdown_is_no_failure() {
+    let mut cluster = RaftRig::new(1, Duration::from_millis(600));
+    cluster.init_cluster(1).await;
+    let raft = cluster.raft(1);
+
+    cluster.stop(1).await;
+
+    assert_eq!(raft.until_failed().now_or_never(), None);
 }
 
 /// Gives node 1 a disk that fails on request.
