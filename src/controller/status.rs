@@ -206,6 +206,11 @@ impl StatusReporter {
         if raft.leader().is_none() || raft.confirmed().await.is_some() {
             return Ok(None);
         }
+        if self.trust.certificates.time_left().is_zero() {
+            return Ok(Some(
+                "the certificate of this node has expired, so the leader rejects it: compare the clocks; if they are right, start this node with its `join` and a current token".to_owned(),
+            ));
+        }
         let mut names = self.context.admitted_names().await?;
         let leader = raft.leader().and_then(|leader| names.remove(&leader));
         let leader = leader.map_or_else(String::new, |name| format!(" {name}"));

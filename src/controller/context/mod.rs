@@ -122,7 +122,10 @@ impl Context {
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
             readiness: faults.register(TableReadiness::new(parts.handle.clone())),
-            _lag_faults: faults.register(ReplicaLagFaults(parts.handle.clone())),
+            _lag_faults: faults.register(ReplicaLagFaults {
+                handle: parts.handle.clone(),
+                tls: parts.tls.clone(),
+            }),
             faults,
             tasks: TaskTracker::new(),
             monitor: TaskMonitor::default(),

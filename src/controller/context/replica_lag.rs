@@ -6,28 +6,37 @@ use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::NetworkId,
     netdb::{ReplicaLag, SyncFailure},
+    wire::renewal::CertificateStatus,
 };
 use weft_dataplane::defects;
-use weft_transport::Handle;
+use weft_transport::{Handle, streams::Tls};
 
 use super::faults::{FaultInputs, FaultSource, FoundFaults};
 
 /// `docs/reference/tables.md` promises a report within 30 s of a write. The evidence may arrive some seconds after it.
 const REPORTED_AFTER: Duration = Duration::from_secs(20);
 
-pub(crate) struct ReplicaLagFaults(pub(super) Handle);
+pub(crate) struct ReplicaLagFaults {
+    pub(super) handle: Handle,
+    pub(super) tls: Tls,
+}
 
 impl FaultSource for ReplicaLagFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         Box::pin(async move {
-            let lags = self.0.replica_lags(REPORTED_AFTER).await?;
+            let lags = self.handle.replica_lags(REPORTED_AFTER).await?;
+            let has_expired =
+                self.tls.validity().status(self.tls.time().now()) == CertificateStatus::Expired;
             let reported = lags.iter().filter(|_| !defects::is_active("hide-lag"));
-            Ok(reported.map(|lag| describe(lag, inputs)).collect())
+            Ok(reported
+                .map(|lag| describe(lag, has_expired, inputs))
+                .collect())
         })
     }
 }
 
-fn describe(lag: &ReplicaLag, inputs: FaultInputs<'_>) -> NodeFault {
+/// `has_expired` is about the certificate of this node.
+fn describe(lag: &ReplicaLag, has_expired: bool, inputs: FaultInputs<'_>) -> NodeFault {
     let mut members = inputs.members.iter();
     let member = members.find(|named| named.member.node == lag.member);
     let member = member.and_then(|named| named.name.as_ref());
@@ -40,6 +49,10 @@ fn describe(lag: &ReplicaLag, inputs: FaultInputs<'_>) -> NodeFault {
         (id, None) => format!("the tables of network {id}"),
     };
     let (cause, remedy) = match lag.failure {
+        _ if has_expired => (
+            "the certificate of this node has expired".to_owned(),
+            "compare the clocks; if they are right, start this node with its `join` and a current token",
+        ),
         Some(SyncFailure::Unanswered) => (
             "its TCP connections to that member fail or stall".to_owned(),
             "check that the TCP port of Weft is open between them, and that the path carries packets of 576 bytes",
@@ -63,6 +76,12 @@ fn describe(lag: &ReplicaLag, inputs: FaultInputs<'_>) -> NodeFault {
     let message = format!(
         "this node's copy of {subject} has been behind {member} for more than {REPORTED_AFTER:?}, because {cause}"
     );
-    let fault = FaultCode::Behind.problem(FaultSubject::Network(lag.network), message);
+    // A supervisor must not restart all other nodes for the fault of one.
+    let code = if lag.is_members_fault && !has_expired {
+        FaultCode::MemberAhead
+    } else {
+        FaultCode::Behind
+    };
+    let fault = code.problem(FaultSubject::Network(lag.network), message);
     fault.with_remedy(": ", remedy)
 }

@@ -92,6 +92,10 @@ pub enum FaultCode {
     Seeds,
     /// A watch of the program that embeds this node cannot proceed.
     Watch,
+    /// A live member has changes that the others cannot get.
+    MemberAhead,
+    /// The writes to the data file fail, or do not finish.
+    Disk,
 }
 
 /// The object that has a fault.
@@ -173,7 +177,9 @@ impl FaultCode {
             | Self::NotSynced
             | Self::Behind
             | Self::Seeds
-            | Self::Watch => Check::State,
+            | Self::Watch
+            | Self::MemberAhead => Check::State,
+            Self::Disk => Check::Disk,
             Self::Mtu => Check::Mtu,
             Self::DuplicateAddress
             | Self::PluginMissing
@@ -219,6 +225,7 @@ impl FaultCode {
                 | Self::NotSynced
                 | Self::Behind
                 | Self::Seeds
+                | Self::Disk
         )
     }
 

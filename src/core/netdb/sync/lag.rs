@@ -25,6 +25,8 @@ pub struct ReplicaLag {
     pub since: Instant,
     /// The result of the last sync with that member; `None` if it has not failed.
     pub failure: Option<SyncFailure>,
+    /// Whether the cause is at that member: another one lacks the changes too, or its certificate has expired.
+    pub is_members_fault: bool,
 }
 
 /// Why a sync has failed.
@@ -60,6 +62,8 @@ pub(crate) struct LagDetector {
     /// The networks that no member has confirmed since a failure.
     unconfirmed: BTreeMap<NetworkId, FailedComparisons>,
     failures: BTreeMap<NodeId, SyncFailure>,
+    /// The networks with missing entries for which a member has had no other change since.
+    confirmed: BTreeSet<NetworkId>,
 }
 
 impl LagDetector {
@@ -106,6 +110,9 @@ impl LagDetector {
     /// Called when a member has no change of a network that this node lacks.
     pub(super) fn handle_confirmation(&mut self, network: NetworkId) {
         self.unconfirmed.remove(&network);
+        if !self.announced.is_empty() {
+            self.confirmed.insert(network);
+        }
     }
 
     pub(crate) fn has_expired(&self, member: NodeId) -> bool {
@@ -120,6 +127,9 @@ impl LagDetector {
             }
             is_missing(store, log, oldest)
         });
+        let announced = &self.announced;
+        self.confirmed
+            .retain(|network| announced.keys().any(|log| log.network == *network));
         let owners = store.owners();
         self.failures.retain(|member, _| owners.is_alive(*member));
         self.unconfirmed.retain(|network, failed| {
@@ -140,7 +150,11 @@ impl LagDetector {
             .filter_map(|(network, failed)| Some((failed.since, *network, *failed.with.first()?)));
         let mut lags = BTreeMap::new();
         for (since, network, member) in BTreeSet::from_iter(missing.chain(unconfirmed)) {
+            let failed = self.unconfirmed.get(&network);
+            let fails_with_others = failed.is_some_and(|failed| failed.with.len() >= FAILED_MIN);
+            let is_shared = self.confirmed.contains(&network) || self.has_expired(member);
             lags.entry(network).or_insert(ReplicaLag {
+                is_members_fault: is_shared && !fails_with_others,
                 network,
                 member,
                 since,

@@ -21,6 +21,7 @@ fn announced_entry_that_cannot_be_fetched_is_reported_until_it_arrives() {
         (APP, NodeId(1), Some(SyncFailure::Unanswered))
     );
     assert_eq!(behind(&net), [2]);
+    assert!(!lags[0].is_members_fault);
     net.mute.clear();
     net.run(Duration::from_secs(2));
     assert_eq!(net.dbs[&2].lags(), []);
@@ -66,6 +67,22 @@ fn nodes_that_cannot_call_one_member_are_not_behind() {
     }
 
     assert_eq!(behind(&net), [0_u64; 0]);
+}
+
+#[test]
+fn entry_that_no_other_member_gets_is_the_fault_of_its_owner() {
+    let mut net = TestNetwork::new(3);
+    net.attach([1, 2, 3], APP);
+    net.run(Duration::from_secs(5));
+    net.mute = vec![3];
+
+    net.put(3, "large", &"x".repeat(LARGE));
+    net.run(LIMIT + Duration::from_secs(5));
+
+    for node in [1, 2] {
+        let lag = net.dbs[&node].lags()[0];
+        assert_eq!((lag.member, lag.is_members_fault), (NodeId(3), true));
+    }
 }
 
 fn without_streams(nodes: u64) -> TestNetwork {
