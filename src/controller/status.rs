@@ -12,7 +12,7 @@ use weft_core::{
     model::{ClusterId, Name, NetworkId, NodeId},
 };
 use weft_driver::{DataplaneHealth, EncryptionView, Registry};
-use weft_raft::{Raft, RaftStatus};
+use weft_raft::{Raft, RaftStatus, Role};
 use weft_store::Store;
 use weft_transport::{Handle, NodeStatus};
 
@@ -203,7 +203,9 @@ impl StatusReporter {
 
     pub(crate) async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
         let raft = &self.raft;
-        if raft.leader().is_none() || raft.confirmed().await.is_some() {
+        // The status has the problem of the disk.
+        let is_paused = raft.status().role == Role::DiskFull;
+        if raft.leader().is_none() || is_paused || raft.confirmed().await.is_some() {
             return Ok(None);
         }
         if self.trust.certificates.time_left().is_zero() {

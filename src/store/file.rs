@@ -22,6 +22,7 @@ use tracing_mutex::stdsync::{Mutex, RwLock};
 
 use super::{
     error::{StorageFault, StoreError},
+    health::WriteHealth,
     medium::{DiskFile, MemoryMedium, StorageMedium},
 };
 
@@ -55,6 +56,7 @@ pub(super) struct DataFile {
     writing: Mutex<()>,
     /// Whether the last write failed because the disk is full.
     full: AtomicBool,
+    health: WriteHealth,
     /// Lock on the directory. The file itself may not exist yet when two daemons start.
     _lock: Option<DirectoryLock>,
 }
@@ -75,7 +77,7 @@ impl Drop for DirectoryLock {
 enum DatabaseState {
     /// Closed after a failed write.
     Closed,
-    /// Read-only: there is no space for the repair after a failed write.
+    /// Read-only: the repair after a failed write cannot be written.
     ReadOnly(Database),
     /// Open for reading and writing.
     ReadWrite(Database),
@@ -135,6 +137,7 @@ impl DataFile {
             opened: RwLock::new(DatabaseState::ReadWrite(database)),
             writing: Mutex::default(),
             full: AtomicBool::new(false),
+            health: WriteHealth::default(),
             _lock: Some(lock),
         })
     }
@@ -150,6 +153,7 @@ impl DataFile {
             opened: RwLock::new(DatabaseState::ReadWrite(database)),
             writing: Mutex::default(),
             full: AtomicBool::new(false),
+            health: WriteHealth::default(),
             _lock: None,
         };
         file.write(Durability::Immediate, |transaction| {
@@ -167,6 +171,10 @@ impl DataFile {
         self.full.load(Ordering::Relaxed) && !self.medium.has_free_space()
     }
 
+    pub(super) fn health(&self) -> &WriteHealth {
+        &self.health
+    }
+
     /// Runs `body` in a write transaction. After [`StoreError::Io`] it may be on the disk, after any other error it is not.
     pub(super) fn write<T>(
         &self,
@@ -174,6 +182,7 @@ impl DataFile {
         body: impl Fn(&WriteTransaction) -> Result<T, StorageFault>,
     ) -> Result<T, StoreError> {
         let _only_writer = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _running = self.health.begin_write();
         let is_durable = matches!(durability, Durability::Immediate);
         let failed_commit = Cell::new(None);
         let mut written = self.with(DatabaseAccess::Write, |database| {
@@ -206,6 +215,9 @@ impl DataFile {
                     written = Err(error.with_unknown_outcome(self.path.clone()));
                 }
             }
+        }
+        if is_durable || written.is_err() {
+            self.health.record(written.as_ref().err());
         }
         match &written {
             Err(error @ StoreError::Full { .. }) => {
@@ -305,7 +317,9 @@ impl DataFile {
         let discarded = self.medium.discard_cache().map_err(StorageFault::Io);
         discarded.map_err(|fault| fault.at(self.path.clone()))?;
         match open(&self.path, || self.medium.open()) {
-            Err(StoreError::Full { .. }) if purpose == DatabaseAccess::Read => {
+            Err(StoreError::Full { .. } | StoreError::Io { .. } | StoreError::Denied { .. })
+                if purpose == DatabaseAccess::Read =>
+            {
                 let database = open(&self.path, || self.medium.open_read_only())?;
                 Ok(DatabaseState::ReadOnly(database))
             }
@@ -383,8 +397,7 @@ fn open(
     if !has_magic(path).map_err(StorageFault::Io).map_err(at)? {
         return Err(foreign());
     }
-    let mode = fs::Permissions::from_mode(0o600);
-    fs::set_permissions(path, mode)
+    restrict_access(path)
         .map_err(StorageFault::Io)
         .map_err(at)?;
     // redb can panic on a damaged file, because it does not check all data before use. Report that as damage, too.
@@ -406,6 +419,14 @@ fn open(
         }),
         None => Err(foreign()),
     }
+}
+
+/// Changes nothing if the mode is right, so that it succeeds on a read-only file system.
+fn restrict_access(path: &Path) -> io::Result<()> {
+    if fs::metadata(path)?.permissions().mode() & 0o7777 == 0o600 {
+        return Ok(());
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))
 }
 
 fn has_magic(path: &Path) -> io::Result<bool> {

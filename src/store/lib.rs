@@ -15,6 +15,7 @@ mod error;
 mod fault_point;
 mod file;
 mod founding;
+mod health;
 mod host_memberships;
 mod intent;
 mod medium;

@@ -99,10 +99,22 @@ async fn raft_continues_after_the_file_system_was_read_only() -> anyhow::Result<
     let during = hasty
         .network_create(&CreateNetwork::overlay(Name::new("during")?))
         .await;
+    let checked = cluster[0].run_line("status --check").await?;
     syncs.end().await?;
 
     cluster.create_network(0, "after").await?;
 
+    cluster[0].client().healthy().await?;
+    assert!(
+        checked
+            .stdout
+            .contains("the writes to this node's disk fail"),
+        "{checked:?}"
+    );
+    assert!(
+        checked.done().is_err() && !checked.stdout.contains("TCP"),
+        "{checked:?}"
+    );
     put.refused(1, &["the outcome is unknown"])?;
     assert!(during.is_err());
     // The failed put was logged as an error.

@@ -3,6 +3,7 @@
 mod allocator;
 pub(super) mod barrier;
 mod disconnected;
+mod disk_faults;
 mod error_names;
 pub(super) mod faults;
 pub(super) mod host_guard;
@@ -89,6 +90,7 @@ pub struct Context {
     faults: FaultRegistry,
     disconnected: Arc<Disconnections>,
     readiness: Arc<TableReadiness>,
+    _disk_faults: Arc<disk_faults::DiskFaults>,
     _lag_faults: Arc<ReplicaLagFaults>,
     /// The running operations.
     tasks: TaskTracker,
@@ -122,6 +124,7 @@ impl Context {
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
             readiness: faults.register(TableReadiness::new(parts.handle.clone())),
+            _disk_faults: faults.register(disk_faults::DiskFaults::new(&parts.store)),
             _lag_faults: faults.register(ReplicaLagFaults {
                 handle: parts.handle.clone(),
                 tls: parts.tls.clone(),

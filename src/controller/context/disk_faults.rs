@@ -1,0 +1,72 @@
+//! Reports a disk whose writes fail or do not finish. A full disk has a field of its own in the status.
+
+use std::time::Duration;
+
+use tokio::{task::spawn_blocking, time::timeout};
+use weft_core::diagnosis::fault::{FaultCode, FaultSubject};
+use weft_store::Store;
+
+use super::faults::{FaultInputs, FaultReporter, FaultSource, FoundFaults};
+
+/// A write that has been running for this long is a problem.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+/// How long the status waits for a write that shows whether a failure has ended.
+const PROBE_WITHIN: Duration = Duration::from_secs(1);
+
+pub(crate) struct DiskFaults {
+    store: Store,
+    /// Logs the beginning and the end of the problem.
+    reporter: FaultReporter,
+}
+
+impl DiskFaults {
+    pub(super) fn new(store: &Store) -> Self {
+        Self {
+            store: store.clone(),
+            reporter: FaultReporter::default(),
+        }
+    }
+
+    /// Returns the problem and its remedy.
+    async fn find(&self) -> Option<(String, &'static str)> {
+        let (store, file) = (&self.store, self.store.path().display());
+        let running = store.running_write();
+        if running.is_some_and(|running| running >= STALLED_AFTER) {
+            let message = format!(
+                "a write to {file} has not finished for more than {STALLED_AFTER:?}, so this node accepts no changes"
+            );
+            return Some((
+                message,
+                "check that its disk responds, and that the file system is not frozen",
+            ));
+        }
+        if store.write_failure().is_none() || store.is_full() {
+            return None;
+        }
+        if running.is_none() {
+            let store = store.clone();
+            let probe = spawn_blocking(move || store.write(|_| Ok(())));
+            // The store records the result, also if it comes too late.
+            let _result = timeout(PROBE_WITHIN, probe).await;
+        }
+        let failure = store.write_failure()?;
+        let message = format!("the writes to this node's disk fail ({failure})");
+        Some((
+            message,
+            "read the kernel's log, and check the disk, its mount and its quota",
+        ))
+    }
+}
+
+impl FaultSource for DiskFaults {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        Box::pin(async move {
+            let fault = self.find().await.map(|(message, remedy)| {
+                let fault = FaultCode::Disk.problem(FaultSubject::ThisNode, message);
+                fault.with_remedy(": ", remedy)
+            });
+            self.reporter.report(fault);
+            self.reporter.faults(inputs).await
+        })
+    }
+}
