@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::{
-    sync::Notify,
+    sync::{Notify, RwLock},
     time::{Instant, timeout},
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
@@ -34,6 +34,8 @@ pub(crate) struct EntryEnd {
 pub(crate) struct TemporaryEntries {
     index: Mutex<EndIndex>,
     first_deadline_changed: Notify,
+    /// Shared while a writer publishes entries and sets their ends. It is never held across an access to the disk.
+    pub(crate) publishing: RwLock<()>,
 }
 
 #[derive(Default)]
@@ -41,10 +43,13 @@ struct EndIndex {
     ends: BTreeMap<Place, EntryEnd>,
     by_deadline: BTreeSet<(Instant, Place)>,
     by_endpoint: BTreeMap<EndpointId, BTreeSet<Place>>,
+    /// Expired entries that are no longer published, although they are still on disk.
+    withdrawn: BTreeSet<Place>,
 }
 
 impl EndIndex {
     fn remove(&mut self, place: &Place) {
+        self.withdrawn.remove(place);
         let end = self.ends.remove(place).unwrap_or_default();
         if let Some(deadline) = end.deadline {
             self.by_deadline.remove(&(deadline, place.clone()));
@@ -63,6 +68,20 @@ impl EndIndex {
 }
 
 impl TemporaryEntries {
+    /// Marks an entry as withdrawn if it has expired, and returns whether it has. The caller has [`Self::publishing`] exclusively.
+    pub(crate) fn withdraw_if_expired(&self, place: &Place) -> bool {
+        let mut index = self.index();
+        let deadline = index.ends.get(place).and_then(|end| end.deadline);
+        let has_expired = deadline.is_some_and(|deadline| deadline <= boot_time());
+        index.withdrawn.extend(has_expired.then(|| place.clone()));
+        has_expired
+    }
+
+    /// Returns whether a renewal must publish an entry again.
+    pub(crate) fn is_withdrawn(&self, place: &Place) -> bool {
+        self.index().withdrawn.contains(place)
+    }
+
     pub(crate) fn get(&self, place: &Place) -> EntryEnd {
         self.index().ends.get(place).copied().unwrap_or_default()
     }

@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until};
 use weft_core::model::{Hlc, NetworkId, TableEntry, UnixMillis};
 use weft_dataplane::defects;
 use weft_store::EntryWrite;
@@ -20,6 +21,9 @@ use crate::{
         temporary_entries::EntryEnd,
     },
 };
+
+/// How long the removal of an entry from the disk may take before it is unpublished in advance.
+const WITHDRAW_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) struct EntryExpiry {
     context: Context,
@@ -87,9 +91,19 @@ impl EntryExpiry {
         // The networks with a running removal, and their entries that have become due meanwhile.
         let mut waiting = BTreeMap::<NetworkId, Vec<Place>>::new();
         let mut running = FuturesUnordered::new();
+        // The entries that have become due since the last withdrawal, and the time of the next one.
+        let mut unfinished = Vec::new();
+        let mut withdraw_at = Instant::now();
         loop {
+            if waiting.is_empty() {
+                unfinished.clear();
+            }
             tokio::select! {
                 due = self.context.temporary_entries().next_due(), if !defects::is_active("skip-expiry") => {
+                    if unfinished.is_empty() {
+                        withdraw_at = Instant::now() + WITHDRAW_AFTER;
+                    }
+                    unfinished.extend(due.iter().cloned());
                     for place in due {
                         if let Some(places) = waiting.get_mut(&place.0) {
                             places.push(place);
@@ -106,9 +120,20 @@ impl EntryExpiry {
                         running.push(self.expire(network, places));
                     }
                 }
+                () = sleep_until(withdraw_at), if !unfinished.is_empty() => {
+                    self.withdraw(std::mem::take(&mut unfinished)).await;
+                }
                 else => return Ok(()),
             }
         }
+    }
+
+    /// Unpublishes those of these entries that still wait for their removal from the disk. It may hang, and so may their renewals.
+    async fn withdraw(&self, mut places: Vec<Place>) {
+        let entries = self.context.temporary_entries();
+        let _exclusive = entries.publishing.write().await;
+        places.retain(|place| entries.withdraw_if_expired(place));
+        self.removals.remove_or_add(&self.handle, places).await;
     }
 
     /// Removes those of these entries that were not renewed, and returns their network.

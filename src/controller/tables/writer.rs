@@ -392,15 +392,20 @@ impl TableWriter {
         });
         let undo = undo.await?;
 
+        let temporary = self.context.temporary_entries();
+        let publishing = temporary.publishing.read().await;
         let mut puts = Vec::new();
         let mut removed = BTreeSet::new();
-        for write in writes.iter().filter(|write| !write.is_renewal) {
+        for write in &writes {
             let EntryWrite {
                 table,
                 key,
                 content,
             } = write.stored.clone();
             let place = (network, table.clone(), key.clone());
+            if write.is_renewal && !temporary.is_withdrawn(&place) {
+                continue;
+            }
             if let Some(StoredValue { value, written, .. }) = content {
                 removed.remove(&place);
                 puts.push((TableEntry { table, key, value }, written));
@@ -411,6 +416,7 @@ impl TableWriter {
         if !puts.is_empty()
             && let Err(error) = self.handle.put_timed(network, puts, false).await
         {
+            drop(publishing);
             self.store
                 .access(move |store| store.write_entries(network, &undo))
                 .await?;
@@ -422,7 +428,7 @@ impl TableWriter {
             let place = (network, stored.table, stored.key);
             let endpoint = stored.content.and_then(|content| content.lifetime.endpoint);
             self.removals.cancel(&place);
-            self.context.temporary_entries().set(
+            temporary.set(
                 place,
                 EntryEnd {
                     deadline: ttl.map(|ttl| now + ttl),
