@@ -66,7 +66,7 @@ pub(super) async fn replace_errors(request: Request, next: Next) -> Response {
         (CONTENT_TYPE, "text/event-stream"),
         (CACHE_CONTROL, "no-cache"),
     ];
-    (headers, body).into_response()
+    (headers, [super::responses::UNBUFFERED], body).into_response()
 }
 
 fn is_requested(request: &Request) -> bool {

@@ -56,6 +56,9 @@ impl<T> IntoResponse for LargeJson<T> {
     }
 }
 
+/// Without this header, nginx holds events back until its buffer is full.
+pub(super) const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
+
 /// Server-sent events whose data is a `T` in JSON.
 pub(super) struct Events<T>(Response, PhantomData<T>);
 
@@ -64,7 +67,7 @@ impl<T> Events<T> {
         events: impl Stream<Item = Result<Event, Infallible>> + Send + 'static,
     ) -> Self {
         let events = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_EVERY));
-        Self(events.into_response(), PhantomData)
+        Self(([UNBUFFERED], events).into_response(), PhantomData)
     }
 }
 
