@@ -172,7 +172,7 @@ impl EphemeralMembers {
         Ok(())
     }
 
-    /// Returns whether the host of a member answers, and the member itself does not. This node is then not cut off from it.
+    /// Returns whether the host of a member shows that it has ended: its port is closed, or another node has it.
     async fn is_host_reached(&self, node: NodeId) -> Result<bool, Stopped> {
         let member = self
             .handle
@@ -187,7 +187,8 @@ impl EphemeralMembers {
             match timeout(CHECK_EVERY, TcpStream::connect(address)).await {
                 Ok(Ok(_accepted)) => {
                     let there = self.dialer.tls().node_at(address, CHECK_EVERY).await;
-                    !there.is_ok_and(|there| there == node)
+                    // A paused process accepts connections, and one with an expired certificate fails the handshake.
+                    there.is_ok_and(|there| there != node)
                 }
                 Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
                 Err(_elapsed) => false,
