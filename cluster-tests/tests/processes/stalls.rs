@@ -43,6 +43,22 @@ async fn only_the_node_that_stays_behind_is_not_healthy() -> anyhow::Result<()> 
     cluster.end().await
 }
 
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn node_joins_although_the_path_drops_large_packets() -> anyhow::Result<()> {
+    let mut cluster = start().await?;
+    write(&cluster[0], 700).await?;
+    cluster[2].kill().await?;
+    cluster[2].lose_data()?;
+    cluster[2].set("WEFT_REPLACE", "true");
+
+    drop_packets_above(&cluster, 700)?;
+    cluster[2].start()?;
+
+    until_current(&cluster[2], 700).await?;
+    cluster.end().await
+}
+
 async fn start() -> anyhow::Result<Cluster> {
     let underlay = Underlay::create(3)?;
     underlay.disable_segmentation_offload()?;

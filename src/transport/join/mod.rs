@@ -350,7 +350,10 @@ async fn attempt(
             return AttemptResult::Unreachable(error.to_string());
         }
         Ok(Err(error)) => return AttemptResult::Transient(error.to_string()),
-        Err(_elapsed) => return AttemptResult::Late,
+        Err(_elapsed) => {
+            crate::streams::segments::record_stall(seed);
+            return AttemptResult::Late;
+        }
     };
     match codec::decode::<JoinReply>(&answer) {
         Ok(Ok(joined)) => AttemptResult::Admitted(Box::new(joined)),

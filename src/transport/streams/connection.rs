@@ -13,7 +13,7 @@ use super::{
     allocator_guard::body_limit,
     counters::CountingStream,
     frame::{self, Frame, FrameError, FrameReader, FrameStatus},
-    segments::{SEGMENT_MAX, connect},
+    segments::{PendingHandshake, connect},
     tls::{call_error, tls_error, version},
 };
 use crate::core::model::NodeId;
@@ -36,7 +36,7 @@ impl Connection {
         name: ServerName<'static>,
         counters: &Arc<Counters>,
     ) -> Result<Self, StreamError> {
-        let stream = connect(addr, SEGMENT_MAX).await;
+        let stream = connect(addr).await;
         let stream = stream.map_err(|source| StreamError::Unreachable { addr, source })?;
         Self::over(stream, addr, connector, name, counters).await
     }
@@ -52,10 +52,10 @@ impl Connection {
         let unreachable = |source| StreamError::Unreachable { addr, source };
         stream.set_nodelay(true).map_err(unreachable)?;
         let stream = CountingStream::new(stream, Arc::clone(counters));
-        let stream = connector
-            .connect(name, stream)
-            .await
-            .map_err(|error| call_error(addr, &error))?;
+        let handshake = PendingHandshake::begin(addr);
+        let stream = connector.connect(name, stream).await;
+        handshake.finish();
+        let stream = stream.map_err(|error| call_error(addr, &error))?;
         counters.dialed();
         let version = version(stream.get_ref().1.alpn_protocol());
         Ok(Self {
@@ -72,13 +72,9 @@ impl Connection {
         tls: &Tls,
         node: NodeId,
         addr: SocketAddr,
-        segment_max: u32,
     ) -> Result<Self, StreamError> {
-        let stream = connect(addr, segment_max).await;
-        let stream = stream.map_err(|source| StreamError::Unreachable { addr, source })?;
-        let name = tls.server_name(node);
         let mut connection =
-            Self::over(stream, addr, tls.connector(), name, tls.counters()).await?;
+            Self::open(addr, tls.connector(), tls.server_name(node), tls.counters()).await?;
         connection.guard = tls.allocator_guard().cloned();
         Ok(connection)
     }

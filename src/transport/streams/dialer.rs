@@ -24,7 +24,7 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 
 use super::{
-    BODY_MAX, Connection, Limits, Service, StreamError, Tls, segments::StalledPaths,
+    BODY_MAX, Connection, Limits, Service, StreamError, Tls, segments::record_stall,
     tls::expired_alert,
 };
 use crate::{
@@ -49,7 +49,6 @@ struct DialerState {
     tls: Tls,
     runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
-    stalled: Mutex<StalledPaths>,
     is_muted: AtomicBool,
     routes: watch::Sender<StreamRoutes>,
     private_link: OnceLock<PrivateLink>,
@@ -93,7 +92,6 @@ impl Dialer {
                 tls,
                 runtime: Handle::current(),
                 pool,
-                stalled: Mutex::default(),
                 is_muted: AtomicBool::new(false),
                 routes: watch::Sender::default(),
                 private_link: OnceLock::new(),
@@ -168,12 +166,15 @@ impl Dialer {
         self.check_unmuted(addr)?;
         let tls = &self.shared.tls;
         let call = async {
-            let opened = Connection::to_member(tls, to, addr, self.segment_max(addr));
+            let opened = Connection::to_member(tls, to, addr);
             let mut connection = self.connect_with(addr, opened).await?;
             connection.call(service, request).await
         };
         let answer = tokio::time::timeout(deadline, call).await;
-        answer.unwrap_or(Err(StreamError::Late { addr, deadline }))
+        answer.unwrap_or_else(|_late| {
+            self.handle_stall((to, addr));
+            Err(StreamError::Late { addr, deadline })
+        })
     }
 
     /// Sets the addresses of the members that are not called at their advertised one.
@@ -234,15 +235,9 @@ impl Dialer {
 
     /// The path may drop large packets. Its idle connections would then stall too, one after the other.
     fn handle_stall(&self, peer: PeerAddress) {
-        let before = self.segment_max(peer.1);
-        with(&self.shared.stalled, |stalled| stalled.insert(peer.1));
-        if self.segment_max(peer.1) != before {
+        if record_stall(peer.1) {
             with(&self.shared.pool, |pool| pool.idle.remove(&peer));
         }
-    }
-
-    fn segment_max(&self, addr: SocketAddr) -> u32 {
-        with(&self.shared.stalled, |stalled| stalled.segment_max(addr))
     }
 
     fn check_unmuted(&self, addr: SocketAddr) -> Result<(), StreamError> {
@@ -349,7 +344,7 @@ impl Dialer {
             }
         }
         let (to, addr) = peer;
-        let open = Connection::to_member(&shared.tls, to, addr, self.segment_max(addr));
+        let open = Connection::to_member(&shared.tls, to, addr);
         let mut open = pin!(self.connect_with(addr, open));
         // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
         let opened = poll_fn(|context| {
