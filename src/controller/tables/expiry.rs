@@ -129,11 +129,18 @@ impl EntryExpiry {
     }
 
     /// Unpublishes those of these entries that still wait for their removal from the disk. It may hang, and so may their renewals.
-    async fn withdraw(&self, mut places: Vec<Place>) {
+    async fn withdraw(&self, places: Vec<Place>) {
+        let mut own = Vec::new();
+        for place in places {
+            // An endpoint that has joined later may have the key. If that is unknown, the entry waits for the disk.
+            let (network, table, key) = place.clone();
+            let taken = self.store.keys_of_driver(network, vec![(table, key)]).await;
+            own.extend(taken.is_ok_and(|taken| taken.is_empty()).then_some(place));
+        }
         let entries = self.context.temporary_entries();
         let _exclusive = entries.publishing.write().await;
-        places.retain(|place| entries.withdraw_if_expired(place));
-        self.removals.remove_or_add(&self.handle, places).await;
+        own.retain(|place| entries.withdraw_if_expired(place));
+        self.removals.remove_or_add(&self.handle, own).await;
     }
 
     /// Removes those of these entries that were not renewed, and returns their network.
