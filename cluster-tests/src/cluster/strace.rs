@@ -61,6 +61,12 @@ impl Strace {
         Self::start(node, &["--string-limit=0"]).await
     }
 
+    /// Lets the syncs of a node hang until the end.
+    pub async fn hanging_syncs(node: &Node) -> anyhow::Result<Self> {
+        let inject = "--inject=fsync,fdatasync:delay_enter=600s";
+        Self::start(node, &["--trace=fsync,fdatasync", inject]).await
+    }
+
     /// Records the syncs of a node, and lets each take 200 ms.
     pub async fn slow_syncs(node: &Node) -> anyhow::Result<Self> {
         Self::start(

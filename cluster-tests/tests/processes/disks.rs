@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 use weft::{api::http::types::CreateNetwork, core::model::Name};
 
-use crate::WEFT;
+use crate::{WEFT, secret::until_fault};
 
 /// Disk size in bytes, several times the minimum that a node needs to start.
 const DISK: u64 = 16 * 1024 * 1024;
@@ -120,6 +120,33 @@ async fn raft_continues_after_the_file_system_was_read_only() -> anyhow::Result<
     // The failed put was logged as an error.
     cluster.stop_quietly();
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root and strace"]
+async fn hanging_disk_is_reported_and_keeps_no_expired_entry() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let node = &cluster[0];
+    let entries = async || anyhow::Ok(node.client().entries("_cluster", "t").await?.len());
+    node.run_line("table put _cluster t lease v --ttl 15s")
+        .await?
+        .done()?;
+    let syncs = Strace::hanging_syncs(node).await?;
+
+    let hanging = async {
+        until_fault(node, "has not finished for more than").await?;
+        let seen = (node.client().healthy().await.is_ok(), entries().await?);
+        syncs.end().await?;
+        anyhow::Ok(seen)
+    };
+    let renewal = node.run_line("table put _cluster t lease v --ttl 1h");
+    let (renewal, seen) = tokio::try_join!(renewal, hanging)?;
+
+    assert_eq!(seen, (false, 0));
+    renewal.done()?;
+    assert_eq!(entries().await?, 1);
+    node.client().healthy().await?;
+    cluster.end().await
 }
 
 /// On a full disk, the write of the small member list may still find free pages in the data file. So the syncs fail instead.
