@@ -24,6 +24,7 @@ pub(super) struct RunningWrite<'a>(&'a WriteHealth);
 
 impl WriteHealth {
     /// The caller is the only writer.
+    #[expect(clippy::disallowed_methods, reason = "a disk blocks in real time")]
     pub(super) fn begin_write(&self) -> RunningWrite<'_> {
         self.state().running_since = Some(Instant::now());
         RunningWrite(self)
