@@ -10,7 +10,14 @@ use serde_json::{Map, Value, json};
 
 /// Replaces the forms that generators refuse or misread by equivalent ones.
 pub(super) fn simplify(schema: &mut Schema) {
-    for rewrite in [constants_to_enum, fields_into_variants, pattern_to_map] {
+    for rewrite in [
+        constants_to_enum,
+        fields_into_variants,
+        pattern_to_map,
+        to_signed_format,
+        without_object_default,
+        text_or_object,
+    ] {
         RecursiveTransform(|schema: &mut Schema| {
             rewrite(schema);
         })
@@ -35,7 +42,10 @@ pub(super) fn allow_unknown_values(schema: &mut Schema, enumerations: &BTreeSet<
         schema,
     );
     let target = schema.get("$ref").and_then(Value::as_str);
-    if target.is_some_and(|target| enumerations.contains(target)) {
+    if let Some(target) = target.filter(|target| enumerations.contains(*target)) {
+        // OpenAPI Generator would name it after its field, which may be the name of the enumeration.
+        let title = format!("Any{}", target.rsplit('/').next().unwrap_or(target));
+        schema.insert("title".into(), title.into());
         let known = json!({ "$ref": schema.remove("$ref") });
         schema.insert("anyOf".into(), json!([known, { "type": "string" }]));
     }
@@ -80,6 +90,33 @@ fn pattern_to_map(schema: &mut Schema) -> Option<()> {
     let (pattern, values) = patterns.as_object()?.iter().next()?;
     schema.insert("propertyNames".into(), json!({ "pattern": pattern }));
     schema.insert("additionalProperties".into(), values.clone());
+    Some(())
+}
+
+/// Replaces the formats of unsigned integers, for which generators choose 32 bits. Returns `None` for another schema.
+fn to_signed_format(schema: &mut Schema) -> Option<()> {
+    schema.get("format")?.as_str()?.strip_prefix("uint")?;
+    schema.insert("format".into(), "int64".into());
+    Some(())
+}
+
+/// Removes a default value that is an object, which becomes invalid Go. Returns `None` for another schema.
+fn without_object_default(schema: &mut Schema) -> Option<()> {
+    schema.get("default")?.as_object()?;
+    schema.remove("default").map(drop)
+}
+
+/// Converts the `anyOf` of a string and an object to `oneOf`: TypeScript clients would read each string as an empty object. Returns
+/// `None` for another schema.
+fn text_or_object(schema: &mut Schema) -> Option<()> {
+    let [text, object] = schema.get("anyOf")?.as_array()?.as_slice() else {
+        return None;
+    };
+    if text["type"] != "string" || object["$ref"] != "#/components/schemas/Base64Json" {
+        return None;
+    }
+    let alternatives = schema.remove("anyOf")?;
+    schema.insert("oneOf".into(), alternatives);
     Some(())
 }
 
