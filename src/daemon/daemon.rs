@@ -333,7 +333,11 @@ impl Daemon {
         let policy = listeners.port_policy(publish_ports, sockets.addr, config.wireguard_port);
         controller.services.set_port_policy(policy);
         progress.begin("checking its certificate against the time of the other members");
-        reject_expired_certificate(&tls, &controller, &raft).await?;
+        if let Err(expired) = reject_expired_certificate(&tls, &controller, &raft).await
+            && !super::rejoin::may_succeed(&controller, &store, config, advertised.address).await
+        {
+            return Err(expired);
+        }
         progress.begin("restoring its endpoints");
         let dataplane = overlay.shared_dataplane();
         let checked = controller.attachments.check_sandboxes_in(&*dataplane).await;

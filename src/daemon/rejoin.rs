@@ -9,7 +9,10 @@ use anyhow::Context;
 use tokio::time::sleep;
 use weft_controller::Controller;
 use weft_store::Store;
-use weft_transport::{RetryLog, clock, join};
+use weft_transport::{
+    RetryLog, clock,
+    join::{self, JoinError},
+};
 
 use crate::{
     config::{Config, read_text},
@@ -41,6 +44,20 @@ pub(crate) async fn when_expired(
         }
         sleep(left.clamp(RETRY_AFTER, CHECK_EVERY)).await;
     }
+}
+
+/// Tries once for a node that starts. Returns whether it has joined, or may do so later: it has a token that no member has refused.
+pub(crate) async fn may_succeed(
+    controller: &Controller,
+    store: &Store,
+    config: &Config,
+    advertised: SocketAddr,
+) -> bool {
+    let joined = join_again(controller, store, config, advertised, &RetryLog::default()).await;
+    joined.map_or_else(
+        |error| matches!(error.downcast_ref(), Some(JoinError::GaveUp { .. })),
+        |()| true,
+    )
 }
 
 async fn join_again(

@@ -176,6 +176,33 @@ async fn cluster_starts_after_all_certificates_have_expired() -> anyhow::Result<
     cluster.end().await
 }
 
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
+async fn expired_node_with_a_token_waits_for_the_leader() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_with_env(WEFT, 2, SHORT_LIVED).await?;
+    let token = cluster[0].client().token().await?.token;
+    for at in [0, 1] {
+        let expires = certificate(&cluster[1]).await?.expires;
+        cluster[at].kill().await?;
+        until_expired(expires).await?;
+    }
+    let mut up = cluster[1].up();
+    up.args(["--join", &cluster[0].address().to_string()])
+        .env("WEFT_TOKEN", token);
+
+    cluster[1].start_as(up)?;
+    cluster[1].until_ready().await?;
+    cluster[0].start()?;
+
+    until("the node has joined again", async || {
+        let left_s = certificate(&cluster[1]).await?.left_s;
+        Ok(Observation::when(left_s > 0, String::new))
+    })
+    .await?;
+    cluster.until_members(2).await?;
+    cluster.end().await
+}
+
 async fn certificate(node: &Node) -> anyhow::Result<Certificate> {
     let status = node.client().status().await?;
     status
