@@ -343,7 +343,7 @@ mod tests {
         for part in parts(&document) {
             let variants = part["oneOf"].as_array().map_or(&[][..], Vec::as_slice);
             assert!(
-                variants.iter().all(|variant| variant["type"] != "string"),
+                variants.iter().all(|variant| variant["const"].is_null()),
                 "{part}"
             );
             assert!(
@@ -351,6 +351,13 @@ mod tests {
                 "{part}"
             );
             assert!(part["patternProperties"].is_null(), "{part}");
+            // Among responses, this key has the error.
+            assert!(
+                !part["default"].is_object() || part["default"]["content"].is_object(),
+                "{part}"
+            );
+            assert!(!part["format"].to_string().starts_with("\"uint"), "{part}");
+            assert!(part["anyOf"][0]["type"] != "string", "{part}");
             assert!(!part["schema"].is_boolean(), "{part}");
         }
     }
