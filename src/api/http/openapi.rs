@@ -351,11 +351,9 @@ mod tests {
                 "{part}"
             );
             assert!(part["patternProperties"].is_null(), "{part}");
-            // Among responses, this key has the error.
-            assert!(
-                !part["default"].is_object() || part["default"]["content"].is_object(),
-                "{part}"
-            );
+            // Responses and properties also have this key.
+            let is_schema = part["type"].is_string() || part["$ref"].is_string();
+            assert!(!is_schema || !part["default"].is_object(), "{part}");
             assert!(!part["format"].to_string().starts_with("\"uint"), "{part}");
             assert!(part["anyOf"][0]["type"] != "string", "{part}");
             assert!(!part["schema"].is_boolean(), "{part}");
