@@ -50,10 +50,12 @@ async fn node_joins_although_the_path_drops_large_packets() -> anyhow::Result<()
     write(&cluster[0], 700).await?;
     cluster[2].kill().await?;
     cluster[2].lose_data()?;
-    cluster[2].set("WEFT_REPLACE", "true");
+    let mut up = cluster[2].up();
+    up.args(["--replace", "--join", &cluster[0].address().to_string()])
+        .env("WEFT_TOKEN", cluster[0].client().token().await?.token);
 
     drop_packets_above(&cluster, 700)?;
-    cluster[2].start()?;
+    cluster[2].start_as(up)?;
 
     until_current(&cluster[2], 700).await?;
     cluster.end().await
