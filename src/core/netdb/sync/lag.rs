@@ -25,7 +25,7 @@ pub struct ReplicaLag {
     pub since: Instant,
     /// The result of the last sync with that member; `None` if it has not failed.
     pub failure: Option<SyncFailure>,
-    /// Whether the cause is at that member: another one lacks the changes too, or its certificate has expired.
+    /// Whether the cause is at that member: its certificate has expired, or the syncs with all other members succeed.
     pub is_members_fault: bool,
 }
 
@@ -62,8 +62,8 @@ pub(crate) struct LagDetector {
     /// The networks that no member has confirmed since a failure.
     unconfirmed: BTreeMap<NetworkId, FailedComparisons>,
     failures: BTreeMap<NodeId, SyncFailure>,
-    /// The networks with missing entries for which a member has had no other change since.
-    confirmed: BTreeSet<NetworkId>,
+    /// When the last of these failures began, unless a certificate has expired.
+    failed_at: BTreeMap<NodeId, Instant>,
 }
 
 impl LagDetector {
@@ -89,6 +89,7 @@ impl LagDetector {
     ) {
         if failure != SyncFailure::Unanswered || !self.has_expired(with) {
             self.failures.insert(with, failure);
+            self.failed_at.insert(with, since);
         }
         let failed = self.unconfirmed.entry(network);
         let failed = failed.or_insert_with(|| FailedComparisons {
@@ -105,14 +106,12 @@ impl LagDetector {
 
     pub(super) fn handle_response(&mut self, from: NodeId) {
         self.failures.remove(&from);
+        self.failed_at.remove(&from);
     }
 
     /// Called when a member has no change of a network that this node lacks.
     pub(super) fn handle_confirmation(&mut self, network: NetworkId) {
         self.unconfirmed.remove(&network);
-        if !self.announced.is_empty() {
-            self.confirmed.insert(network);
-        }
     }
 
     pub(crate) fn has_expired(&self, member: NodeId) -> bool {
@@ -127,11 +126,9 @@ impl LagDetector {
             }
             is_missing(store, log, oldest)
         });
-        let announced = &self.announced;
-        self.confirmed
-            .retain(|network| announced.keys().any(|log| log.network == *network));
         let owners = store.owners();
         self.failures.retain(|member, _| owners.is_alive(*member));
+        self.failed_at.retain(|member, _| owners.is_alive(*member));
         self.unconfirmed.retain(|network, failed| {
             (failed.with).retain(|member| owners.is_attached(*member, *network));
             !failed.with.is_empty() && store.replica(*network).is_some()
@@ -150,11 +147,8 @@ impl LagDetector {
             .filter_map(|(network, failed)| Some((failed.since, *network, *failed.with.first()?)));
         let mut lags = BTreeMap::new();
         for (since, network, member) in BTreeSet::from_iter(missing.chain(unconfirmed)) {
-            let failed = self.unconfirmed.get(&network);
-            let fails_with_others = failed.is_some_and(|failed| failed.with.len() >= FAILED_MIN);
-            let is_shared = self.confirmed.contains(&network) || self.has_expired(member);
-            lags.entry(network).or_insert(ReplicaLag {
-                is_members_fault: is_shared && !fails_with_others,
+            lags.entry(network).or_insert_with(|| ReplicaLag {
+                is_members_fault: self.is_only_failing(store, member, since),
                 network,
                 member,
                 since,
@@ -162,6 +156,20 @@ impl LagDetector {
             });
         }
         lags.into_values().collect()
+    }
+
+    /// Returns whether a member is the only one that this node has failed to sync with since that time. Of two nodes, either may be
+    /// at fault.
+    fn is_only_failing(&self, store: &LogStore, member: NodeId, since: Instant) -> bool {
+        let is_other = |node: &NodeId| *node != member && !self.has_expired(*node);
+        let has_others = store
+            .owners()
+            .alive()
+            .filter(|node| *node != store.our_id())
+            .any(|node| is_other(&node));
+        let mut failed = self.failed_at.iter();
+        (has_others || self.has_expired(member))
+            && !failed.any(|(node, at)| is_other(node) && *at >= since)
     }
 }
 

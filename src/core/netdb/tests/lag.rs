@@ -85,6 +85,23 @@ fn entry_that_no_other_member_gets_is_the_fault_of_its_owner() {
     }
 }
 
+#[test]
+fn entry_that_two_members_cannot_pass_on_is_no_fault_of_its_owner() {
+    let mut net = TestNetwork::new(4);
+    net.attach([1, 2, 3, 4], APP);
+    net.run(Duration::from_secs(5));
+    net.mute = vec![3, 4];
+
+    for owner in [3, 4] {
+        net.put(owner, &owner.to_string(), &"x".repeat(LARGE));
+    }
+    net.run(LIMIT + Duration::from_secs(5));
+
+    for node in [1, 2] {
+        assert!(!net.dbs[&node].lags()[0].is_members_fault);
+    }
+}
+
 fn without_streams(nodes: u64) -> TestNetwork {
     let mut net = TestNetwork::new(nodes);
     net.attach([1, 2], APP);
