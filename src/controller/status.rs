@@ -1,9 +1,18 @@
 //! The status of this node.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use weft_core::{
     diagnosis::{
         Severity,
@@ -22,6 +31,9 @@ use super::{
     context::{OVERLAY, VERSION, faults::FaultInputs, local_store::LocalStore},
     networks::encryption,
 };
+
+/// How long the status waits for the store while the disk fails.
+const FAILING_READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// The disk with a node's data file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -92,6 +104,8 @@ pub(crate) struct StatusReporter {
     trust: Arc<TrustServices>,
     networks: Networks,
     engine: EngineEndpoints,
+    /// The number of this node's endpoints at the last read of the store.
+    endpoints: AtomicUsize,
 }
 
 impl StatusReporter {
@@ -114,6 +128,7 @@ impl StatusReporter {
             trust: trust.clone(),
             networks: networks.clone(),
             engine: engine.clone(),
+            endpoints: AtomicUsize::default(),
         })
     }
 
@@ -129,7 +144,6 @@ impl StatusReporter {
     }
 
     pub(crate) async fn inspect(&self) -> Result<NodeInspection, ControllerError> {
-        let endpoints = self.store.query_endpoints(|own| own.all().count()).await?;
         let problems = self.networks.engine_problems();
         let networks = self.context.network_list().await?;
         let runtime = self.handle.status().await?;
@@ -139,7 +153,7 @@ impl StatusReporter {
             members: &members,
             stats: &runtime.stats,
         };
-        let faults = self.context.faults().collect(inputs).await?;
+        let faults = self.faults(inputs).await?;
         let names: BTreeMap<NetworkId, Name> = networks
             .into_iter()
             .map(|network| (network.id, network.name))
@@ -174,7 +188,7 @@ impl StatusReporter {
             raft: self.raft.status(),
             runtime,
             networks: self.context.setups().borrow().clone(),
-            endpoints,
+            endpoints: self.endpoints.load(Ordering::Relaxed),
             disk: Disk {
                 file: self.data_file.path().to_owned(),
                 full: self.data_file.is_full(),
@@ -190,6 +204,23 @@ impl StatusReporter {
             members,
             faults,
         })
+    }
+
+    /// Returns all faults, or only that of the disk if it keeps the others from being read.
+    async fn faults(&self, inputs: FaultInputs<'_>) -> Result<Vec<NodeFault>, ControllerError> {
+        let all = async {
+            let endpoints = self.store.query_endpoints(|own| own.all().count()).await?;
+            self.endpoints.store(endpoints, Ordering::Relaxed);
+            self.context.faults().collect(inputs).await
+        };
+        let Some(of_disk) = self.context.disk_fault().await else {
+            return all.await;
+        };
+        let read = timeout(FAILING_READ_WITHIN, all).await;
+        Ok(read
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_else(|| vec![of_disk]))
     }
 
     pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {

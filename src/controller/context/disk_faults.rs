@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::{task::spawn_blocking, time::timeout};
-use weft_core::diagnosis::fault::{FaultCode, FaultSubject};
+use weft_core::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_store::Store;
 
 use super::faults::{FaultInputs, FaultReporter, FaultSource, FoundFaults};
@@ -25,6 +25,15 @@ impl DiskFaults {
             store: store.clone(),
             reporter: FaultReporter::default(),
         }
+    }
+
+    pub(crate) async fn fault(&self) -> Option<NodeFault> {
+        let fault = self.find().await.map(|(message, remedy)| {
+            let fault = FaultCode::Disk.problem(FaultSubject::ThisNode, message);
+            fault.with_remedy(": ", remedy)
+        });
+        self.reporter.report(fault.clone());
+        fault
     }
 
     /// Returns the problem and its remedy.
@@ -59,14 +68,7 @@ impl DiskFaults {
 }
 
 impl FaultSource for DiskFaults {
-    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
-        Box::pin(async move {
-            let fault = self.find().await.map(|(message, remedy)| {
-                let fault = FaultCode::Disk.problem(FaultSubject::ThisNode, message);
-                fault.with_remedy(": ", remedy)
-            });
-            self.reporter.report(fault);
-            self.reporter.faults(inputs).await
-        })
+    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+        Box::pin(async move { Ok(Vec::from_iter(self.fault().await)) })
     }
 }

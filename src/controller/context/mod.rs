@@ -90,7 +90,7 @@ pub struct Context {
     faults: FaultRegistry,
     disconnected: Arc<Disconnections>,
     readiness: Arc<TableReadiness>,
-    _disk_faults: Arc<disk_faults::DiskFaults>,
+    disk_faults: Arc<disk_faults::DiskFaults>,
     _lag_faults: Arc<ReplicaLagFaults>,
     /// The running operations.
     tasks: TaskTracker,
@@ -124,7 +124,7 @@ impl Context {
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
             readiness: faults.register(TableReadiness::new(parts.handle.clone())),
-            _disk_faults: faults.register(disk_faults::DiskFaults::new(&parts.store)),
+            disk_faults: faults.register(disk_faults::DiskFaults::new(&parts.store)),
             _lag_faults: faults.register(ReplicaLagFaults {
                 handle: parts.handle.clone(),
                 tls: parts.tls.clone(),
@@ -188,6 +188,10 @@ impl Context {
     /// Returns the registry with which features register their faults.
     pub(super) fn faults(&self) -> &FaultRegistry {
         &self.faults
+    }
+
+    pub(super) async fn disk_fault(&self) -> Option<NodeFault> {
+        self.disk_faults.fault().await
     }
 
     pub(super) fn temporary_entries(&self) -> &Arc<TemporaryEntries> {
