@@ -110,7 +110,9 @@ impl fmt::Debug for DataFile {
 impl DataFile {
     /// Opens the file in `directory`. Creates both if necessary.
     pub(super) fn open(directory: &Path) -> Result<Self, StoreError> {
-        let medium = DiskFile(directory.join(FILE_NAME));
+        // A program may change its working directory later.
+        let path = directory.join(FILE_NAME);
+        let medium = DiskFile(std::path::absolute(&path).unwrap_or(path));
         Self::open_on(directory, Box::new(medium))
     }
 
@@ -164,6 +166,10 @@ impl DataFile {
 
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) fn is_deleted(&self) -> bool {
+        self.medium.is_deleted()
     }
 
     /// Returns whether a write failed because the disk is full, and there is still no space.

@@ -131,6 +131,12 @@ impl Store {
         self.path().parent()
     }
 
+    /// Returns whether the file has been deleted since it was opened. Writes still succeed then.
+    #[doc(hidden)]
+    pub fn is_deleted(&self) -> bool {
+        self.file.is_deleted()
+    }
+
     /// Returns whether a write failed because the disk is full, and there is still no space.
     pub fn is_full(&self) -> bool {
         self.file.is_full()

@@ -37,6 +37,11 @@ pub(super) trait StorageMedium: Send + Sync {
 
     /// Returns whether there is free space.
     fn has_free_space(&self) -> bool;
+
+    /// Returns whether the open file has been deleted.
+    fn is_deleted(&self) -> bool {
+        false
+    }
 }
 
 /// A file.
@@ -77,6 +82,10 @@ impl StorageMedium for DiskFile {
         statvfs(&self.0).map_or(true, |disk| {
             disk.blocks_available() * disk.fragment_size() >= MIN_FREE_BYTES
         })
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.0.try_exists().is_ok_and(|exists| !exists)
     }
 }
 

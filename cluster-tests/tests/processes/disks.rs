@@ -149,6 +149,18 @@ async fn hanging_disk_is_reported_and_keeps_no_expired_entry() -> anyhow::Result
     cluster.end().await
 }
 
+#[tokio::test]
+async fn deleted_data_file_is_reported() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+
+    std::fs::remove_dir_all(cluster[0].data_dir())?;
+
+    until_fault(&cluster[0], "has been deleted").await?;
+    assert!(cluster[0].client().healthy().await.is_err());
+    cluster.stop_quietly();
+    Ok(())
+}
+
 /// On a full disk, the write of the small member list may still find free pages in the data file. So the syncs fail instead.
 #[tokio::test]
 #[ignore = "needs root and strace"]

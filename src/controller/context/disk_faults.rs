@@ -1,4 +1,4 @@
-//! Reports a disk whose writes fail or do not finish. A full disk has a field of its own in the status.
+//! Reports a disk whose writes fail, do not finish or get lost. A full disk has a field of its own in the status.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::faults::{FaultInputs, FaultReporter, FaultSource, FoundFaults};
 
 /// A write that has been running for this long is a problem.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
-/// How long the status waits for a write that shows whether a failure has ended.
+/// How long the status waits for one access to the disk.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct DiskFaults {
@@ -36,6 +36,15 @@ impl DiskFaults {
         fault
     }
 
+    async fn is_deleted(&self) -> bool {
+        if self.store.directory().is_none() {
+            return false;
+        }
+        let store = self.store.clone();
+        let check = spawn_blocking(move || store.is_deleted());
+        matches!(timeout(PROBE_WITHIN, check).await, Ok(Ok(true)))
+    }
+
     /// Returns the problem and its remedy.
     async fn find(&self) -> Option<(String, &'static str)> {
         let (store, file) = (&self.store, self.store.path().display());
@@ -47,6 +56,12 @@ impl DiskFaults {
             return Some((
                 message,
                 "check that its disk responds, and that the file system is not frozen",
+            ));
+        }
+        if self.is_deleted().await {
+            return Some((
+                format!("{file} has been deleted, so this node loses its state when it stops"),
+                "replace this node, as after the loss of its disk",
             ));
         }
         if store.write_failure().is_none() || store.is_full() {
