@@ -239,6 +239,9 @@ impl StatusReporter {
         if raft.leader().is_none() || is_paused || raft.confirmed().await.is_some() {
             return Ok(None);
         }
+        if self.context.disk_fault().await.is_some() {
+            return Ok(None);
+        }
         if self.trust.certificates.time_left().is_zero() {
             return Ok(Some(
                 "the certificate of this node has expired, so the leader rejects it: compare the clocks; if they are right, start this node with its `join` and a current token".to_owned(),

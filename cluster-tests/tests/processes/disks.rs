@@ -135,14 +135,16 @@ async fn hanging_disk_is_reported_and_keeps_no_expired_entry() -> anyhow::Result
 
     let hanging = async {
         until_fault(node, "has not finished for more than").await?;
-        let seen = (node.client().healthy().await.is_ok(), entries().await?);
+        let health = node.client().healthy().await;
+        let blames_disk = health.is_err_and(|error| error.to_string().contains("has not finished"));
+        let seen = (blames_disk, entries().await?);
         syncs.end().await?;
         anyhow::Ok(seen)
     };
     let renewal = node.run_line("table put _cluster t lease v --ttl 1h");
     let (renewal, seen) = tokio::try_join!(renewal, hanging)?;
 
-    assert_eq!(seen, (false, 0));
+    assert_eq!(seen, (true, 0));
     renewal.done()?;
     assert_eq!(entries().await?, 1);
     node.client().healthy().await?;
