@@ -53,7 +53,13 @@ impl FaultSource for GossipFaults {
             return known_faults(Vec::new());
         };
         let address = own.member.addr;
-        let mut faults = membership::of(stats, &self.tls.stats(), address, members);
+        let mut faults = membership::of(stats, address, members);
+        if self.tls.stats().is_time_disputed {
+            faults.push(membership::time_dispute(
+                self.tls.has_expired_in_call(),
+                members,
+            ));
+        }
         let server = self.listeners.get().and_then(|listeners| listeners.dns);
         let names = self.sandbox_dns.status(server);
         if let Some(problem) = names.and_then(|names| names.problem()) {

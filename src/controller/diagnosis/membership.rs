@@ -12,7 +12,6 @@ use weft_core::{
     node::{ClockComparison, NodeStats},
     paths::PathPlan,
 };
-use weft_transport::streams::StreamStats;
 
 use crate::NamedMember;
 
@@ -23,7 +22,6 @@ pub(super) const SET_CLOCK: &str = "timedatectl set-ntp true";
 /// Returns all known faults. `address` is the address of this node.
 pub(super) fn of(
     stats: &NodeStats,
-    streams: &StreamStats,
     address: SocketAddr,
     members: &[NamedMember],
 ) -> Vec<NodeFault> {
@@ -50,13 +48,25 @@ pub(super) fn of(
         }
     }
     problems.extend(clocks(&stats.clocks, &names));
-    if streams.is_time_disputed {
-        let message = "this node and another one reject each other's connections, because a certificate has expired for one of them";
-        let remedy = "compare the clocks of the hosts, and correct the wrong one";
-        let fault = FaultCode::TimeDisputed.problem(FaultSubject::ThisNode, message);
-        problems.push(fault.with_remedy(": ", remedy));
-    }
     problems
+}
+
+/// Returns the fault for a connection that failed because a certificate has expired for one side. Anyone can call this node, also a
+/// removed one, so a caller is a problem only while a member is down.
+pub(super) fn time_dispute(is_own_call: bool, members: &[NamedMember]) -> NodeFault {
+    let mut states = members.iter().map(|view| view.member.state);
+    let remedy = "compare the clocks of the hosts, and correct the wrong one";
+    if is_own_call || states.any(|state| state == MemberStatus::Down) {
+        let message = "this node and another one reject each other's connections, because a certificate has expired for one of them";
+        let fault = FaultCode::TimeDisputed.problem(FaultSubject::ThisNode, message);
+        return fault.with_remedy(": ", remedy);
+    }
+    let message = "a node that called this one was rejected, because a certificate has expired for one of them";
+    let fault = FaultCode::TimeDisputed.warning(FaultSubject::ThisNode, message);
+    fault.with_remedy(
+        ": ",
+        format!("stop it if it was removed; otherwise {remedy}"),
+    )
 }
 
 /// Returns the problem if members have addresses of the other family, and no tunnel leads to them. A member that is down counts only
@@ -179,7 +189,7 @@ impl<'a> BorrowedNodeNames<'a> {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::node::BlockedUdp;
+    use weft_core::{diagnosis::Severity, node::BlockedUdp};
 
     use super::*;
 
@@ -187,10 +197,14 @@ mod tests {
     fn healthy_node_has_no_problems() {
         let address = ([10, 1, 0, 1], 9338).into();
 
-        assert_eq!(
-            of(&NodeStats::default(), &StreamStats::default(), address, &[]),
-            []
-        );
+        assert_eq!(of(&NodeStats::default(), address, &[]), []);
+    }
+
+    #[test]
+    fn expired_caller_that_is_no_member_is_only_a_warning() {
+        let is_problem = |is_own_call| time_dispute(is_own_call, &[]).severity == Severity::Problem;
+
+        assert_eq!([true, false].map(is_problem), [true, false]);
     }
 
     #[test]
@@ -209,12 +223,7 @@ mod tests {
             ..NodeStats::default()
         };
 
-        let problems = of(
-            &stats,
-            &StreamStats::default(),
-            ([10, 1, 0, 1], 9338).into(),
-            &[],
-        );
+        let problems = of(&stats, ([10, 1, 0, 1], 9338).into(), &[]);
 
         assert!(
             problems[0]

@@ -177,25 +177,41 @@ pub(crate) struct Counters {
     answered: AtomicU64,
     refused: [AtomicU64; CloseReason::ALL.len()],
     /// When a certificate was last rejected because of its validity period.
-    expired: Mutex<Option<Instant>>,
+    expired: LastTimeDispute,
+    /// The same for the calls that this node has made.
+    expired_in_call: LastTimeDispute,
+}
+
+#[derive(Default, Debug)]
+struct LastTimeDispute(Mutex<Option<Instant>>);
+
+impl LastTimeDispute {
+    fn record(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    fn is_recent(&self) -> bool {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.is_some_and(|at| at.elapsed() < DISPUTED_FOR)
+    }
 }
 
 impl Counters {
     pub(super) fn refuse(&self, reason: CloseReason) {
         self.refused[reason as usize].fetch_add(1, Relaxed);
         if reason == CloseReason::CertificateNotValidNow {
-            self.record_expired();
+            self.expired.record();
         }
     }
 
-    /// Records that this node or another one has rejected a certificate because of its validity period.
+    /// Records that a call of this node has failed because of the validity period of a certificate.
     pub(super) fn record_expired(&self) {
-        *self.expired.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        self.expired.record();
+        self.expired_in_call.record();
     }
 
-    fn is_time_disputed(&self) -> bool {
-        let expired = self.expired.lock().unwrap_or_else(PoisonError::into_inner);
-        expired.is_some_and(|at| at.elapsed() < DISPUTED_FOR)
+    pub(super) fn has_expired_in_call(&self) -> bool {
+        self.expired_in_call.is_recent()
     }
 
     pub(super) fn dialed(&self) {
@@ -233,7 +249,7 @@ impl Counters {
             reused: self.reused.load(Relaxed),
             answered: self.answered.load(Relaxed),
             refused,
-            is_time_disputed: self.is_time_disputed(),
+            is_time_disputed: self.expired.is_recent(),
         }
     }
 }

@@ -184,6 +184,12 @@ impl Tls {
         self.counters.stats()
     }
 
+    /// Returns whether a recent call of this node has failed because a certificate has expired for one side.
+    #[doc(hidden)]
+    pub fn has_expired_in_call(&self) -> bool {
+        self.counters.has_expired_in_call()
+    }
+
     pub(super) fn counters(&self) -> &Arc<Counters> {
         &self.counters
     }
