@@ -350,6 +350,7 @@ mod tests {
                 variants.is_empty() || part["properties"].is_null(),
                 "{part}"
             );
+            assert!(part["properties"]["state"]["const"].is_null(), "{part}");
             assert!(part["patternProperties"].is_null(), "{part}");
             // Responses and properties also have this key.
             let is_schema = part["type"].is_string() || part["$ref"].is_string();

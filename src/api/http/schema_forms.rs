@@ -13,6 +13,7 @@ pub(super) fn simplify(schema: &mut Schema) {
     for rewrite in [
         constants_to_enum,
         fields_into_variants,
+        states_to_object,
         pattern_to_map,
         to_signed_format,
         without_object_default,
@@ -80,6 +81,30 @@ fn fields_into_variants(schema: &mut Schema) -> Option<()> {
         let names = [&required, &variant["required"]].map(Value::as_array);
         variant["required"] = names.into_iter().flatten().flatten().cloned().collect();
     }
+    Some(())
+}
+
+/// Merges the variants of a `oneOf` that the field `state` selects. Go clients ignore its constant, and would find several matching
+/// variants. Returns `None` for another schema.
+fn states_to_object(schema: &mut Schema) -> Option<()> {
+    let variants = schema.get("oneOf")?.as_array()?;
+    let mut text = "New versions may add states.\n".to_owned();
+    let mut fields = Map::new();
+    let mut required = variants.first()?["required"].as_array()?.clone();
+    for variant in variants {
+        let state = variant["properties"]["state"]["const"].as_str()?;
+        let meaning = description(variant).replace('\n', " ");
+        text += &format!("\n- `{state}`: {meaning}");
+        fields.extend(variant["properties"].as_object()?.clone());
+        let needed = variant["required"].as_array()?;
+        required.retain(|name| needed.contains(name));
+    }
+    let state = json!({ "type": "string", "description": text });
+    fields.insert("state".into(), state);
+    schema.remove("oneOf");
+    schema.insert("type".into(), "object".into());
+    schema.insert("properties".into(), fields.into());
+    schema.insert("required".into(), required.into());
     Some(())
 }
 
