@@ -37,6 +37,8 @@ pub(super) struct SeedFindings {
     pub(super) resolved: BTreeMap<String, BTreeSet<SocketAddr>>,
     /// The address of another node with the id of this one, and the time of its last sign.
     pub(super) duplicate: Option<(SocketAddr, Instant)>,
+    /// The seeds that were strangers, and no members, while this node had peers. They do not explain why it is alone.
+    ignored: BTreeSet<SocketAddr>,
 }
 
 /// Returns the addresses of one seed at which no member is. If its members answer in only one address family, the other one is unused.
@@ -89,16 +91,27 @@ impl SeedFindings {
             "the seed at {} has another secret, another cluster name, or join tokens",
             list(&strangers)
         );
-        if is_alone && !strangers.is_empty() {
+        if is_alone && !strangers.is_subset(&self.ignored) {
             faults.problems.push(format!(
                 "this node has found no member, and {cause}: give all nodes the same settings"
             ));
         } else if !strangers.is_empty() {
             faults.warnings.push(format!("{cause}, and is ignored"));
-        } else if is_alone {
-            faults.warnings = self.reasons_to_be_alone(port);
+        }
+        if is_alone && faults.problems.is_empty() {
+            faults.warnings.extend(self.reasons_to_be_alone(port));
         }
         faults
+    }
+
+    pub(super) fn has_strangers(&self) -> bool {
+        !self.seeds_with(&[SeedAnswer::Stranger]).is_empty()
+    }
+
+    /// Called with the addresses of the live members while this node has peers.
+    pub(super) fn ignore_strangers(&mut self, members: impl Iterator<Item = SocketAddr>) {
+        let strangers = self.seeds_with(&[SeedAnswer::Stranger]);
+        self.ignored = &strangers - &members.collect();
     }
 
     fn reasons_to_be_alone(&self, port: u16) -> Vec<String> {
@@ -166,7 +179,7 @@ mod tests {
             let findings = SeedFindings {
                 answers: [(address, (answer, Instant::now()))].into(),
                 resolved: [("app".to_owned(), seeds.iter().copied().collect())].into(),
-                duplicate: None,
+                ..SeedFindings::default()
             };
             let Faults { problems, warnings } = findings.faults(is_alone, 7946);
             (problems.concat(), warnings.concat())
@@ -194,6 +207,23 @@ mod tests {
                 .contains("no address was found for the seed app")
         );
         assert_eq!(faults(SeedAnswer::Silent, &[], false), Default::default());
+    }
+
+    #[test]
+    fn stranger_beside_former_peers_is_no_problem_of_the_last_member() {
+        let stranger = SocketAddr::from(([192, 0, 2, 1], 9338));
+        let is_problem = |members: &[SocketAddr]| {
+            let mut findings = SeedFindings {
+                answers: [(stranger, (SeedAnswer::Stranger, Instant::now()))].into(),
+                resolved: [("app".to_owned(), [stranger].into())].into(),
+                ..SeedFindings::default()
+            };
+            findings.ignore_strangers(members.iter().copied());
+            !findings.faults(true, 9338).problems.is_empty()
+        };
+
+        assert!(!is_problem(&[]));
+        assert!(is_problem(&[stranger]), "a member has changed its secret");
     }
 
     #[test]

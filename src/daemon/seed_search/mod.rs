@@ -431,6 +431,11 @@ impl SeedSearch {
 
     async fn report(&self) -> Result<(), Stopped> {
         let is_alone = self.is_alone().await?;
+        if !is_alone && self.findings().has_strangers() {
+            let live = self.search.handle.live_members().await?;
+            let addresses = live.into_iter().map(|(_, address)| address);
+            self.findings().ignore_strangers(addresses);
+        }
         let faults = self
             .findings()
             .faults(is_alone, self.search.advertised.address.port());
