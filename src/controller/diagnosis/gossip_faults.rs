@@ -55,10 +55,7 @@ impl FaultSource for GossipFaults {
         let address = own.member.addr;
         let mut faults = membership::of(stats, address, members);
         if self.tls.stats().is_time_disputed {
-            faults.push(membership::time_dispute(
-                self.tls.has_expired_in_call(),
-                members,
-            ));
+            faults.push(membership::time_dispute(&self.tls.expired_calls(), members));
         }
         let server = self.listeners.get().and_then(|listeners| listeners.dns);
         let names = self.sandbox_dns.status(server);

@@ -51,21 +51,25 @@ pub(super) fn of(
     problems
 }
 
-/// Returns the fault for a connection that failed because a certificate has expired for one side. Anyone can call this node, also a
-/// removed one, so a caller is a problem only while a member is down.
-pub(super) fn time_dispute(is_own_call: bool, members: &[NamedMember]) -> NodeFault {
-    let mut states = members.iter().map(|view| view.member.state);
+/// Returns the fault for connections that failed because a certificate has expired for one side. `called` are the nodes that this
+/// one has called. A removed node causes no problem, and an unknown caller only while a member is down.
+pub(super) fn time_dispute(called: &[NodeId], members: &[NamedMember]) -> NodeFault {
+    let with_state = |state| {
+        let members = members.iter().map(|view| &view.member);
+        members.filter(move |member| member.state == state)
+    };
+    let has_left = |node| with_state(MemberStatus::Left).any(|member| member.node == node);
     let remedy = "compare the clocks of the hosts, and correct the wrong one";
-    if is_own_call || states.any(|state| state == MemberStatus::Down) {
+    if !called.iter().copied().all(has_left) || with_state(MemberStatus::Down).next().is_some() {
         let message = "this node and another one reject each other's connections, because a certificate has expired for one of them";
         let fault = FaultCode::TimeDisputed.problem(FaultSubject::ThisNode, message);
         return fault.with_remedy(": ", remedy);
     }
-    let message = "a node that called this one was rejected, because a certificate has expired for one of them";
+    let message = "connections with a node outside the cluster fail, because a certificate has expired for one side";
     let fault = FaultCode::TimeDisputed.warning(FaultSubject::ThisNode, message);
     fault.with_remedy(
         ": ",
-        format!("stop it if it was removed; otherwise {remedy}"),
+        format!("stop that node if it was removed; otherwise {remedy}"),
     )
 }
 
@@ -202,9 +206,8 @@ mod tests {
 
     #[test]
     fn expired_caller_that_is_no_member_is_only_a_warning() {
-        let is_problem = |is_own_call| time_dispute(is_own_call, &[]).severity == Severity::Problem;
-
-        assert_eq!([true, false].map(is_problem), [true, false]);
+        assert_eq!(time_dispute(&[], &[]).severity, Severity::Warning);
+        assert_eq!(time_dispute(&[NodeId(2)], &[]).severity, Severity::Problem);
     }
 
     #[test]

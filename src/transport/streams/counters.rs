@@ -17,6 +17,7 @@ use tokio::{
     time::Instant,
 };
 use tracing_mutex::stdsync::Mutex;
+use weft_core::model::NodeId;
 
 /// Reason for closing a connection or rejecting a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -177,41 +178,41 @@ pub(crate) struct Counters {
     answered: AtomicU64,
     refused: [AtomicU64; CloseReason::ALL.len()],
     /// When a certificate was last rejected because of its validity period.
-    expired: LastTimeDispute,
-    /// The same for the calls that this node has made.
-    expired_in_call: LastTimeDispute,
-}
-
-#[derive(Default, Debug)]
-struct LastTimeDispute(Mutex<Option<Instant>>);
-
-impl LastTimeDispute {
-    fn record(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-
-    fn is_recent(&self) -> bool {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.is_some_and(|at| at.elapsed() < DISPUTED_FOR)
-    }
+    expired: Mutex<Option<Instant>>,
+    /// The same for each node that this one has called.
+    expired_in_calls: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Counters {
     pub(super) fn refuse(&self, reason: CloseReason) {
         self.refused[reason as usize].fetch_add(1, Relaxed);
         if reason == CloseReason::CertificateNotValidNow {
-            self.expired.record();
+            self.record_expired();
         }
     }
 
-    /// Records that a call of this node has failed because of the validity period of a certificate.
-    pub(super) fn record_expired(&self) {
-        self.expired.record();
-        self.expired_in_call.record();
+    /// Records that this node or another one has rejected a certificate because of its validity period.
+    fn record_expired(&self) {
+        *self.expired.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    pub(super) fn has_expired_in_call(&self) -> bool {
-        self.expired_in_call.is_recent()
+    /// As [`Self::record_expired`], for a call of this node.
+    pub(super) fn record_expired_call(&self, to: NodeId) {
+        self.record_expired();
+        let mut calls = (self.expired_in_calls.lock()).unwrap_or_else(PoisonError::into_inner);
+        calls.retain(|_, at| at.elapsed() < DISPUTED_FOR);
+        calls.insert(to, Instant::now());
+    }
+
+    fn is_time_disputed(&self) -> bool {
+        let expired = self.expired.lock().unwrap_or_else(PoisonError::into_inner);
+        expired.is_some_and(|at| at.elapsed() < DISPUTED_FOR)
+    }
+
+    pub(super) fn expired_calls(&self) -> Vec<NodeId> {
+        let calls = (self.expired_in_calls.lock()).unwrap_or_else(PoisonError::into_inner);
+        let recent = calls.iter().filter(|(_, at)| at.elapsed() < DISPUTED_FOR);
+        recent.map(|(node, _)| *node).collect()
     }
 
     pub(super) fn dialed(&self) {
@@ -249,7 +250,7 @@ impl Counters {
             reused: self.reused.load(Relaxed),
             answered: self.answered.load(Relaxed),
             refused,
-            is_time_disputed: self.expired.is_recent(),
+            is_time_disputed: self.is_time_disputed(),
         }
     }
 }

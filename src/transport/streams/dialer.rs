@@ -141,7 +141,7 @@ impl Dialer {
             })
         });
         if answer.as_ref().is_err_and(is_validity_error) {
-            self.shared.tls.counters().record_expired();
+            self.shared.tls.counters().record_expired_call(to);
         }
         if let Err(
             error @ (StreamError::ForeignCluster { .. } | StreamError::CertificateRefused { .. }),

@@ -184,10 +184,10 @@ impl Tls {
         self.counters.stats()
     }
 
-    /// Returns whether a recent call of this node has failed because a certificate has expired for one side.
+    /// Returns the nodes that this one has recently failed to call, because a certificate has expired for one side.
     #[doc(hidden)]
-    pub fn has_expired_in_call(&self) -> bool {
-        self.counters.has_expired_in_call()
+    pub fn expired_calls(&self) -> Vec<NodeId> {
+        self.counters.expired_calls()
     }
 
     pub(super) fn counters(&self) -> &Arc<Counters> {
