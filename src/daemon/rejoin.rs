@@ -33,17 +33,30 @@ pub(crate) async fn when_expired(
     advertised: SocketAddr,
 ) {
     let log = RetryLog::default();
+    let mut pause = RETRY_AFTER;
     loop {
         let left = controller.trust.certificates.time_left();
+        let mut is_refused = false;
         if left.is_zero()
             && !controller.trust.certificates.holds_authority()
             && let Err(error) = join_again(&controller, &store, &config, advertised, &log).await
-            && log.is_new(&error)
         {
-            tracing::warn!(%error, "the certificate has expired, and this node cannot join again yet");
+            is_refused = !is_unanswered(&error);
+            if log.is_new(&error) {
+                tracing::warn!(%error, "the certificate has expired, and this node cannot join again yet");
+            }
         }
-        sleep(left.clamp(RETRY_AFTER, CHECK_EVERY)).await;
+        // A removed node would fill the log of the leader.
+        pause = match is_refused {
+            true => (pause * 2).min(CHECK_EVERY),
+            false => RETRY_AFTER,
+        };
+        sleep(left.clamp(pause, CHECK_EVERY)).await;
     }
+}
+
+fn is_unanswered(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(JoinError::GaveUp { .. }))
 }
 
 /// Tries once for a node that starts. Returns whether it has joined, or may do so later: it has a token that no member has refused.
@@ -54,10 +67,7 @@ pub(crate) async fn may_succeed(
     advertised: SocketAddr,
 ) -> bool {
     let joined = join_again(controller, store, config, advertised, &RetryLog::default()).await;
-    joined.map_or_else(
-        |error| matches!(error.downcast_ref(), Some(JoinError::GaveUp { .. })),
-        |()| true,
-    )
+    joined.map_or_else(|error| is_unanswered(&error), |()| true)
 }
 
 async fn join_again(
