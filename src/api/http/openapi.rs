@@ -205,7 +205,8 @@ impl<T: JsonSchema> Describe for QueryString<T> {
     }
 
     fn add_to(description: &mut OperationBuilder<'_>) {
-        let schema = T::json_schema(description.requests);
+        let mut schema = T::json_schema(description.requests);
+        simplify(&mut schema);
         description.add_query(&schema);
     }
 }
