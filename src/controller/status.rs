@@ -28,7 +28,9 @@ use weft_transport::{Handle, NodeStatus};
 use super::{
     Certificate, Context, ControllerError, Dependencies, EngineEndpoints, EngineView, Faults,
     MemberDirectory, NamedMember, Networks, Setup, TrustServices,
-    context::{OVERLAY, VERSION, faults::FaultInputs, local_store::LocalStore},
+    context::{
+        OVERLAY, VERSION, disk_faults::unreadable, faults::FaultInputs, local_store::LocalStore,
+    },
     networks::encryption,
 };
 
@@ -214,7 +216,10 @@ impl StatusReporter {
             self.context.faults().collect(inputs).await
         };
         let Some(of_disk) = self.context.disk_fault().await else {
-            return all.await;
+            return match all.await {
+                Err(ControllerError::Store(error)) => Ok(vec![unreadable(&error)]),
+                other => other,
+            };
         };
         let read = timeout(FAILING_READ_WITHIN, all).await;
         Ok(read

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::{task::spawn_blocking, time::timeout};
 use weft_core::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
-use weft_store::Store;
+use weft_store::{Store, StoreError};
 
 use super::faults::{FaultInputs, FaultReporter, FaultSource, FoundFaults};
 
@@ -12,6 +12,7 @@ use super::faults::{FaultInputs, FaultReporter, FaultSource, FoundFaults};
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// How long the status waits for one access to the disk.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
+const CHECK_DISK: &str = "read the kernel's log, and check the disk, its mount and its quota";
 
 pub(crate) struct DiskFaults {
     store: Store,
@@ -75,11 +76,15 @@ impl DiskFaults {
         }
         let failure = store.write_failure()?;
         let message = format!("the writes to this node's disk fail ({failure})");
-        Some((
-            message,
-            "read the kernel's log, and check the disk, its mount and its quota",
-        ))
+        Some((message, CHECK_DISK))
     }
+}
+
+/// Returns the problem for a read that has failed.
+pub(crate) fn unreadable(error: &StoreError) -> NodeFault {
+    let message = format!("the reads from this node's disk fail ({error})");
+    let fault = FaultCode::Disk.problem(FaultSubject::ThisNode, message);
+    fault.with_remedy(": ", CHECK_DISK)
 }
 
 impl FaultSource for DiskFaults {

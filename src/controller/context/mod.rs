@@ -3,7 +3,7 @@
 mod allocator;
 pub(super) mod barrier;
 mod disconnected;
-mod disk_faults;
+pub(crate) mod disk_faults;
 mod error_names;
 pub(super) mod faults;
 pub(super) mod host_guard;
