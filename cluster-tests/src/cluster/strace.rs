@@ -67,6 +67,19 @@ impl Strace {
         Self::start(node, &["--trace=fsync,fdatasync", inject]).await
     }
 
+    /// Lets the reads of a node's data file, and its syncs, fail with an I/O error.
+    pub async fn failing_reads(node: &Node) -> anyhow::Result<Self> {
+        let inject = "--inject=pread64,fdatasync:error=EIO";
+        Self::start(node, &["--trace=pread64,fdatasync", inject]).await
+    }
+
+    /// Lets the writes to the log of a node hang until the end.
+    pub async fn hanging_log(node: &Node) -> anyhow::Result<Self> {
+        let path = format!("--trace-path={}", node.log().display());
+        let inject = "--inject=write:delay_enter=600s";
+        Self::start(node, &["--trace=write", &path, inject]).await
+    }
+
     /// Records the syncs of a node, and lets each take 200 ms.
     pub async fn slow_syncs(node: &Node) -> anyhow::Result<Self> {
         Self::start(

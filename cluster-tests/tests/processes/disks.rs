@@ -152,6 +152,44 @@ async fn hanging_disk_is_reported_and_keeps_no_expired_entry() -> anyhow::Result
 }
 
 #[tokio::test]
+#[ignore = "needs root and strace"]
+async fn status_reports_a_disk_that_cannot_be_read() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let reads = Strace::failing_reads(&cluster[0]).await?;
+    // A failed write closes the file, so that no read comes from the cache.
+    let put = cluster[0].run_line("table put _cluster t k v").await?;
+
+    until_fault(&cluster[0], "this node's disk fail").await?;
+
+    reads.end().await?;
+    assert!(put.done().is_err());
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root and strace"]
+async fn node_works_while_its_log_is_blocked() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let log = Strace::hanging_log(&cluster[0]).await?;
+
+    // Each of these is logged.
+    for name in ["one", "two", "three"] {
+        cluster.create_network(0, name).await?;
+    }
+
+    cluster[0].client().healthy().await?;
+    assert!(!cluster[0].logged().contains("three"));
+    log.end().await?;
+    until("the log has the waiting lines", async || {
+        let logged = cluster[0].logged();
+        Ok(Observation::when(logged.contains("three"), || logged))
+    })
+    .await?;
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn deleted_data_file_is_reported() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 1).await?;
 
