@@ -17,13 +17,19 @@ use weft_core::{
 
 use super::{
     ReconcileError,
-    follow::EngineFollower,
+    access::EngineAccess,
+    addresses::ContainerAddresses,
+    bridge_pools::SubnetReservations,
+    copy_requests::CopyCreator,
     listing::{EngineNetwork, IpamConfig},
-    reconcile::NetworkLists,
+    network_lists::NetworkLists,
 };
-use crate::docker::definition::{
-    DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
-    given_options, needs_encryption, network_options, usage,
+use crate::docker::{
+    creations::Creations,
+    definition::{
+        DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
+        given_options, needs_encryption, network_options, usage,
+    },
 };
 
 /// How long this node waits for the networks that the leader has committed.
@@ -55,25 +61,48 @@ impl From<ControllerError> for AdoptionError {
     }
 }
 
-impl EngineFollower {
+pub(super) struct NetworkAdoption {
+    engine: EngineAccess,
+    creations: Creations,
+    addresses: ContainerAddresses,
+    creator: CopyCreator,
+}
+
+impl NetworkAdoption {
+    pub(super) fn new(
+        engine: &EngineAccess,
+        creations: &Creations,
+        addresses: &ContainerAddresses,
+        creator: &CopyCreator,
+    ) -> Self {
+        Self {
+            engine: engine.clone(),
+            creations: creations.clone(),
+            addresses: addresses.clone(),
+            creator: creator.clone(),
+        }
+    }
+
     /// Adopts the new networks, and adds a problem for each that is rejected. Returns `None` if there are none, otherwise whether no
     /// attempt must be repeated.
     pub(super) async fn adopt_new(
-        &mut self,
+        &self,
         lists: &NetworkLists,
+        reservations: &SubnetReservations,
         problems: &mut Vec<String>,
     ) -> Option<bool> {
         let is_new = |network: &&EngineNetwork| {
             let has_our_pool =
-                network.ipam.driver == self.driver && network.named_network().is_none();
-            (network.is_of(&self.driver) || has_our_pool) && !lists.ours.contains_key(&network.id)
+                network.ipam.driver == self.engine.driver && network.named_network().is_none();
+            (network.is_of(&self.engine.driver) || has_our_pool)
+                && !lists.ours.contains_key(&network.id)
         };
         let new: Vec<&EngineNetwork> = lists.listed.iter().filter(is_new).collect();
         self.creations
             .expire(&new.iter().flat_map(|network| network.subnets()).collect());
         let mut is_complete = true;
         for network in &new {
-            if let Err(error) = Box::pin(self.adopt(network, lists)).await {
+            if let Err(error) = Box::pin(self.adopt(network, lists, reservations)).await {
                 let is_final = matches!(error, AdoptionError::Rejected(_));
                 is_complete &= is_final;
                 let problem = format!(
@@ -89,15 +118,16 @@ impl EngineFollower {
     }
 
     async fn adopt(
-        &mut self,
+        &self,
         network: &EngineNetwork,
         lists: &NetworkLists,
+        reservations: &SubnetReservations,
     ) -> Result<(), AdoptionError> {
-        if network.driver != self.driver {
+        if network.driver != self.engine.driver {
             return Err(AdoptionError::Rejected(format!(
                 "it has Weft's IPAM driver, but the driver {}: remove it, and {}",
                 network.driver,
-                usage(&self.driver)
+                usage(&self.engine.driver)
             )));
         }
         let name = network.named_network().unwrap_or(&network.name);
@@ -120,7 +150,8 @@ impl EngineFollower {
             }
         };
         if needs_encryption(&record, &network.options) {
-            self.controller
+            self.engine
+                .controller
                 .networks
                 .encrypt(record.name.as_str())
                 .await?;
@@ -139,6 +170,7 @@ impl EngineFollower {
             .filter(|other| other.name == network.name);
         if let Some(copy) = twins.find(|other| lists.ours.get(&other.id) == Some(&record.id))
             && self
+                .engine
                 .client
                 .delete(&format!("/networks/{}", copy.id))
                 .await
@@ -147,8 +179,10 @@ impl EngineFollower {
             return self.replace(network, &record).await;
         }
         // The first container makes the engine create a bridge.
-        self.reserve_subnets_of(&record, &lists.listed).await;
-        let noted = self.controller.engine.change_notes(|notes| {
+        reservations
+            .reserve_subnets_of(&record, &lists.listed)
+            .await;
+        let noted = self.engine.controller.engine.change_notes(|notes| {
             let pools = other_pools.iter().map(|pool| (*pool, network.id.clone()));
             notes.other_pools.extend(pools);
             if network.name == record.name.as_str()
@@ -158,7 +192,8 @@ impl EngineFollower {
             }
         });
         noted.await?;
-        self.controller
+        self.engine
+            .controller
             .engine
             .put_network(&network.id, record.id)
             .await?;
@@ -179,7 +214,7 @@ impl EngineFollower {
         network: &EngineNetwork,
         record: NetworkRecord,
     ) -> Result<NetworkRecord, AdoptionError> {
-        let networks = &self.controller.networks;
+        let networks = &self.engine.controller.networks;
         let definition = definition_of(network);
         let is_own_file =
             network.name == record.name.as_str() && definition.is_of_same_project(&record);
@@ -236,7 +271,7 @@ impl EngineFollower {
     }
 
     async fn find(&self, name: &Name) -> Result<Option<NetworkRecord>, ControllerError> {
-        let networks = self.controller.context.network_list().await?;
+        let networks = self.engine.controller.context.network_list().await?;
         Ok(networks.into_iter().find(|network| network.name == *name))
     }
 
@@ -245,7 +280,7 @@ impl EngineFollower {
         &self,
         mut request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
-        let context = &self.controller.context;
+        let context = &self.engine.controller.context;
         // Without a leader this fails at once, whereas a proposal would delay the names of containers.
         if !context.confirm(CONFIRM_WITHIN).await?.is_confirmed() {
             return Err(ControllerError::NoLeader);
@@ -263,10 +298,19 @@ impl EngineFollower {
                     .iter()
                     .any(|subnet| chosen.contains(&subnet.prefix))
             {
-                self.controller.networks.remove_if_unused(&other).await?;
+                self.engine
+                    .controller
+                    .networks
+                    .remove_if_unused(&other)
+                    .await?;
             }
         }
-        let mut created = self.controller.networks.create(request.clone()).await;
+        let mut created = self
+            .engine
+            .controller
+            .networks
+            .create(request.clone())
+            .await;
         if let Err(ControllerError::Refused(AllocatorError::Overlap { requested, .. })) = created
             && self.creations.is_automatic(requested)
         {
@@ -284,7 +328,7 @@ impl EngineFollower {
             }) {
                 request.subnets.insert(0, SubnetRequest::default());
             }
-            created = self.controller.networks.create(request).await;
+            created = self.engine.controller.networks.create(request).await;
         }
         if let Err(ControllerError::NetworkExists(_)) = created {
             context.confirm(CONFIRM_WITHIN).await?;
@@ -294,8 +338,11 @@ impl EngineFollower {
     }
 
     /// Creates new networks of Compose again, because another network of their file may have these subnets as fixed ones.
-    pub(super) async fn move_out_of(&mut self, subnets: &[Prefix]) -> Result<(), ReconcileError> {
-        let lists = self.read_lists().await?;
+    pub(super) async fn move_out_of(
+        &self,
+        lists: &NetworkLists,
+        subnets: &[Prefix],
+    ) -> Result<(), ReconcileError> {
         for network in &lists.listed {
             let id = lists.ours.get(&network.id);
             let Some(record) = lists.records().find(|record| Some(&record.id) == id) else {
@@ -307,17 +354,27 @@ impl EngineFollower {
                     .iter()
                     .all(|pool| self.creations.is_unchanged(*pool, record));
             // Stopped containers count only while the engine has the network.
-            if !can_move || !self.controller.networks.remove_if_unused(record).await? {
+            if !can_move
+                || !self
+                    .engine
+                    .controller
+                    .networks
+                    .remove_if_unused(record)
+                    .await?
+            {
                 continue;
             }
-            self.client
+            self.engine
+                .client
                 .delete(&format!("/networks/{}", network.id))
                 .await?;
             let definition = definition_of(network);
             let mut request =
-                self.copy_request(record, &network.name, definition, network.internal);
+                self.creator
+                    .copy_request(record, &network.name, definition, network.internal);
             request.ipam.config.clear();
-            self.client
+            self.engine
+                .client
                 .post::<IgnoredAny>("/networks/create", &request)
                 .await?;
         }
@@ -326,7 +383,7 @@ impl EngineFollower {
 
     /// Removes a network of the engine that no container has used. The copy of the cluster's network takes its place.
     async fn replace(
-        &mut self,
+        &self,
         network: &EngineNetwork,
         record: &NetworkRecord,
     ) -> Result<(), AdoptionError> {
@@ -337,19 +394,21 @@ impl EngineFollower {
         self.creations
             .reject(&network.id, network.subnets(), reason, true);
         let path = format!("/networks/{}", network.id);
-        self.client
+        self.engine
+            .client
             .delete(&path)
             .await
             .map_err(ReconcileError::from)?;
         if network.name != record.name.as_str() {
             // Only the copy with the network's own name returns by itself.
-            self.create_copy(
-                record,
-                &network.name,
-                definition_of(network),
-                network.internal,
-            )
-            .await?;
+            self.creator
+                .create_copy(
+                    record,
+                    &network.name,
+                    definition_of(network),
+                    network.internal,
+                )
+                .await?;
         }
         tracing::info!(network = %record.name, "network of the Docker engine replaced: the cluster's has another subnet");
         Ok(())

@@ -13,9 +13,9 @@ use weft_core::{
 };
 
 use super::{
-    follow::EngineFollower,
+    access::EngineAccess,
     listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest, GATEWAY_BRIDGE},
-    reconcile::NetworkLists,
+    network_lists::NetworkLists,
 };
 use crate::docker::definition::{RESERVED_OPTION, TextOptions};
 
@@ -58,11 +58,24 @@ pub(super) fn next_bridges(pools: &[BridgePool]) -> Vec<Prefix> {
     beginnings.collect()
 }
 
-impl EngineFollower {
+pub(super) struct SubnetReservations {
+    engine: EngineAccess,
+    /// The pools from which the engine takes the subnets of its bridges.
+    bridge_pools: Vec<BridgePool>,
+}
+
+impl SubnetReservations {
+    pub(super) fn new(engine: &EngineAccess, bridge_pools: Vec<BridgePool>) -> Self {
+        Self {
+            engine: engine.clone(),
+            bridge_pools,
+        }
+    }
+
     /// Creates and removes reservations, and adds a problem for each subnet that collides with the bridge of all containers. Returns
     /// whether no call failed.
     pub(super) async fn reserve_subnets(
-        &mut self,
+        &self,
         lists: &NetworkLists,
         problems: &mut Vec<String>,
     ) -> bool {
@@ -72,7 +85,7 @@ impl EngineFollower {
         for network in lists
             .listed
             .iter()
-            .filter(|network| network.driver == self.driver)
+            .filter(|network| network.driver == self.engine.driver)
         {
             if network
                 .options
@@ -80,6 +93,7 @@ impl EngineFollower {
                 .is_some_and(|subnet| !subnets.contains(subnet))
             {
                 all &= self
+                    .engine
                     .client
                     .delete(&format!("/networks/{}", network.id))
                     .await
@@ -109,7 +123,7 @@ impl EngineFollower {
 
     /// Creates the reservations that a network needs. A subnet that the engine already uses needs none.
     pub(super) async fn reserve_subnets_of(
-        &mut self,
+        &self,
         record: &NetworkRecord,
         listed: &[EngineNetwork],
     ) {
@@ -126,7 +140,7 @@ impl EngineFollower {
             let is_taken = || {
                 let engines = listed
                     .iter()
-                    .filter(|network| network.ipam.driver != self.driver);
+                    .filter(|network| network.ipam.driver != self.engine.driver);
                 engines
                     .flat_map(EngineNetwork::subnets)
                     .any(|other| overlap(other, *prefix))
@@ -136,7 +150,7 @@ impl EngineFollower {
             }
             let name = format!(
                 "{}-reserved-{}-{}",
-                self.driver,
+                self.engine.driver,
                 prefix.0.addr(),
                 prefix.0.prefix_len()
             );
@@ -145,7 +159,7 @@ impl EngineFollower {
                 check_duplicate: true,
                 enable_ipv6: false,
                 internal: true,
-                driver: &self.driver,
+                driver: &self.engine.driver,
                 ipam: EngineIpamRequest {
                     driver: "default",
                     config: vec![CreatePool {
@@ -158,6 +172,7 @@ impl EngineFollower {
                 labels: TextOptions::new(),
             };
             match self
+                .engine
                 .client
                 .post::<IgnoredAny>("/networks/create", &request)
                 .await
@@ -165,7 +180,7 @@ impl EngineFollower {
                 Ok(_) => {
                     tracing::info!(network = %record.name, subnet = %prefix, "subnet reserved in the Docker engine: it lies in the pools of the engine's bridges");
                 }
-                Err(error) => self.warn(&name, &error.to_string()),
+                Err(error) => self.engine.warn(&name, &error.to_string()),
             }
         }
     }

@@ -2,25 +2,93 @@
 //!
 //! A copy that exists is never created again, because stopped containers refer to its id.
 
-use serde::Deserialize;
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
 use weft_controller::Setup;
-use weft_core::model::{Family, NetworkId, NetworkRecord, Prefix, is_internal};
+use weft_core::model::{Family, NetworkId, NetworkRecord, is_internal};
 
 use super::{
     ReconcileError,
-    follow::EngineFollower,
-    listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest},
-    reconcile::NetworkLists,
+    access::EngineAccess,
+    copy_requests::CopyCreator,
+    listing::EngineNetwork,
+    network_lists::NetworkLists,
+    removals::{NetworkRemovals, left_to_compose},
 };
-use crate::docker::definition::{NETWORK_OPTION, NetworkDefinition, TextOptions};
+use crate::docker::{
+    creations::Creations,
+    definition::{NETWORK_OPTION, NetworkDefinition, TextOptions},
+};
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct CreatedNetwork {
-    id: Option<String>,
+pub(super) struct NetworkCopies {
+    engine: EngineAccess,
+    creations: Creations,
+    creator: CopyCreator,
+    removals: NetworkRemovals,
+    /// Networks of Weft that existed since this node started. If one of them is missing, it was removed.
+    seen: BTreeSet<NetworkId>,
 }
 
-impl EngineFollower {
+impl NetworkCopies {
+    pub(super) fn new(engine: &EngineAccess, creations: &Creations, creator: &CopyCreator) -> Self {
+        Self {
+            engine: engine.clone(),
+            creations: creations.clone(),
+            creator: creator.clone(),
+            removals: NetworkRemovals::default(),
+            seen: BTreeSet::new(),
+        }
+    }
+
+    /// Reads the networks. Forgets those that the engine no longer lists.
+    pub(super) async fn read_lists(&mut self) -> Result<NetworkLists, ReconcileError> {
+        let engine = &self.engine.controller.engine;
+        // A network that the plugin stores after this may be missing in the list.
+        let before = engine.networks().await?;
+        let listed: Vec<EngineNetwork> = self.engine.client.get("/networks").await?;
+        let ids: BTreeSet<&String> = listed.iter().map(|network| &network.id).collect();
+        for id in before.keys().filter(|id| !ids.contains(id)) {
+            engine.remove_network(id).await?;
+        }
+        let mut ours = engine.networks().await?;
+        ours.retain(|id, _| ids.contains(id));
+        let wanted = self.engine.controller.networks.states().await?;
+        self.seen
+            .extend(wanted.iter().map(|state| state.network.id));
+        let bridges = listed
+            .iter()
+            .filter_map(|network| Some((network.bridge_interface()?, network.name.clone())));
+        self.engine
+            .controller
+            .policies
+            .set_bridge_names(bridges.collect());
+        let existing: BTreeSet<NetworkId> = wanted.iter().map(|state| state.network.id).collect();
+        let forgotten = engine.change_notes(|notes| {
+            notes.other_pools.retain(|_, id| ids.contains(id));
+            notes
+                .of_projects
+                .retain(|id, _| existing.contains(id) || !self.seen.contains(id));
+        });
+        forgotten.await?;
+        let mut lists = NetworkLists {
+            listed,
+            wanted,
+            ours,
+            may_be_replaced: BTreeSet::new(),
+        };
+        self.removals.handle_list(&lists, Instant::now());
+        lists.may_be_replaced = self.removals.may_be_replaced();
+        Ok(lists)
+    }
+
+    /// Ends the wait for replacements: a prune is none.
+    pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
+        self.read_lists().await?;
+        self.removals.forget_missing();
+        Ok(())
+    }
+
     /// Creates the missing copies; returns whether all that are possible exist.
     pub(super) async fn create_missing(
         &mut self,
@@ -36,7 +104,7 @@ impl EngineFollower {
         self.creations
             .set_settled(settled.map(|record| record.id).collect());
         let missing = lists.records().filter(|record| namesake(record).is_none());
-        let left_to_compose = self.left_to_compose(missing.collect()).await?;
+        let left_to_compose = left_to_compose(&self.engine, missing.collect()).await?;
         let mut all = true;
         for state in &lists.wanted {
             let record = &state.network;
@@ -55,13 +123,15 @@ impl EngineFollower {
                 }
                 Some(_) if lists.ours.values().any(|id| *id == record.id) => None,
                 // Its adoption reports the problem.
-                Some(other) if other.is_of(&self.driver) && !lists.ours.contains_key(&other.id) => {
+                Some(other)
+                    if other.is_of(&self.engine.driver) && !lists.ours.contains_key(&other.id) =>
+                {
                     None
                 }
                 Some(other) => {
                     // It may be the copy of a removed network of this name.
-                    all &= !other.is_of(&self.driver);
-                    let driver = &self.driver;
+                    all &= !other.is_of(&self.engine.driver);
+                    let driver = &self.engine.driver;
                     let is_built_in = ["bridge", "host", "none"].contains(&other.name.as_str());
                     let removal = if is_built_in { "" } else { "remove it, or " };
                     Some(format!(
@@ -72,7 +142,7 @@ impl EngineFollower {
                 None if left_to_compose.contains(&record.id) => None,
                 // Compose may be creating or replacing this network, or a new network has its subnet as a pool.
                 None if (definition.is_some() && self.creations.is_busy())
-                    || self.removals.may_be_replaced(record.id)
+                    || lists.may_be_replaced.contains(&record.id)
                     || record
                         .subnets
                         .iter()
@@ -84,6 +154,7 @@ impl EngineFollower {
                 None => {
                     let definition = definition.unwrap_or_else(|| plain_definition(record));
                     let created = self
+                        .creator
                         .create_copy(record, name, definition, is_internal(&record.options))
                         .await;
                     all &= created.is_ok();
@@ -91,66 +162,15 @@ impl EngineFollower {
                 }
             };
             match &problem {
-                Some(problem) => self.warn(name, problem),
-                None => drop(self.warnings.remove(name)),
+                Some(problem) => self.engine.warn(name, problem),
+                None => self.engine.end_warning(name),
             }
-            self.controller.engine.report_problem(record.id, problem);
+            self.engine
+                .controller
+                .engine
+                .report_problem(record.id, problem);
         }
         Ok(all)
-    }
-
-    /// Creates a network in the engine for a network of the cluster.
-    pub(super) async fn create_copy(
-        &mut self,
-        record: &NetworkRecord,
-        name: &str,
-        definition: NetworkDefinition,
-        internal: bool,
-    ) -> Result<(), ReconcileError> {
-        let request = self.copy_request(record, name, definition, internal);
-        let subnets: Vec<Prefix> = record.subnets.iter().map(|subnet| subnet.prefix).collect();
-        self.creations.set_copying(subnets.clone());
-        let created = self
-            .client
-            .post::<CreatedNetwork>("/networks/create", &request)
-            .await;
-        self.creations.set_copying(Vec::new());
-        if let Some(id) = created?.id {
-            self.controller.engine.put_network(&id, record.id).await?;
-            self.creations.accept(&id, &subnets);
-            self.creations
-                .set_missing(record.id, name != record.name.as_str());
-            self.addresses.refresh(&id);
-        }
-        tracing::info!(network = name, "network created in the Docker engine");
-        Ok(())
-    }
-
-    pub(super) fn copy_request<'a>(
-        &'a self,
-        record: &NetworkRecord,
-        name: &'a str,
-        definition: NetworkDefinition,
-        internal: bool,
-    ) -> EngineNetworkRequest<'a> {
-        let pools = record.subnets.iter().map(|subnet| CreatePool {
-            subnet: subnet.prefix,
-            gateway: subnet.gateway,
-        });
-        EngineNetworkRequest {
-            name,
-            check_duplicate: true,
-            enable_ipv6: record.families().any(|family| family == Family::V6),
-            internal,
-            driver: &self.driver,
-            ipam: EngineIpamRequest {
-                driver: &self.driver,
-                config: pools.collect(),
-                options: definition.ipam_options,
-            },
-            options: definition.options,
-            labels: definition.labels,
-        }
     }
 
     /// Removes a network from the engine if its network of Weft was removed. Returns whether this is complete.
@@ -159,21 +179,32 @@ impl EngineFollower {
         copy: &EngineNetwork,
         network: NetworkId,
     ) -> bool {
-        if !copy.is_of(&self.driver) {
+        if !copy.is_of(&self.engine.driver) {
             return true;
         }
-        if !self.seen.contains(&network) && !self.controller.attachments.was_removed(network).await
+        if !self.seen.contains(&network)
+            && !self
+                .engine
+                .controller
+                .attachments
+                .was_removed(network)
+                .await
         {
             return false;
         }
-        match self.client.delete(&format!("/networks/{}", copy.id)).await {
+        match self
+            .engine
+            .client
+            .delete(&format!("/networks/{}", copy.id))
+            .await
+        {
             Ok(()) => {
                 tracing::info!(%network, engine = copy.id, "network removed from the Docker engine");
-                self.warnings.remove(&copy.id);
+                self.engine.end_warning(&copy.id);
                 true
             }
             Err(error) => {
-                self.warn(&copy.id, &error.to_string());
+                self.engine.warn(&copy.id, &error.to_string());
                 false
             }
         }

@@ -12,11 +12,21 @@ use weft_core::model::NetworkId;
 use weft_dns::{NameSource, SearchedNetwork};
 
 use super::{
-    ReconcileError, endpoint_id,
-    follow::EngineFollower,
+    ReconcileError,
+    access::EngineAccess,
+    endpoint_id,
+    engine_checks::EngineVersion,
     listing::{EngineNetwork, NetworkAttachment, short_id},
-    names::UNCONNECTED_PREFIX,
+    names::{ContainerCache, UNCONNECTED_PREFIX},
 };
+
+/// What is known of one run of the engine.
+#[derive(Default)]
+pub(super) struct EngineInventory {
+    pub(super) version: EngineVersion,
+    pub(super) networks: KnownNetworks,
+    pub(super) containers: ContainerCache,
+}
 
 /// The networks of the engine at the last full reconciliation.
 #[derive(Default)]
@@ -44,6 +54,12 @@ impl KnownNetworks {
         self.shared.retain(|id, _| self.listed.contains_key(id));
     }
 
+    /// Returns the networks that belong to a network of Weft.
+    pub(super) fn copies(&self) -> impl Iterator<Item = (&EngineNetwork, NetworkId)> {
+        let ours = self.ours.iter();
+        ours.filter_map(|(id, network)| Some((self.listed.get(id)?, *network)))
+    }
+
     /// Returns whether a network of another driver has a container of a Weft network.
     pub(super) fn is_shared(&self, id: &str) -> bool {
         self.shared.contains_key(id)
@@ -54,9 +70,13 @@ impl KnownNetworks {
     }
 }
 
-impl EngineFollower {
-    /// Describes a container of a Weft network, and completes its uplink. Has no effect until the engine has shown its current start.
-    pub(super) async fn describe_container(&mut self, id: &str) -> Result<(), ReconcileError> {
+impl EngineInventory {
+    /// Reads the names in the other networks of a container, unless they are known.
+    pub(super) async fn read_other_networks(
+        &mut self,
+        engine: &EngineAccess,
+        id: &str,
+    ) -> Result<(), ReconcileError> {
         let attachments = self.current_attachments(id).into_iter();
         let unknown = attachments
             .map(|(attachment, _)| attachment.network.clone())
@@ -64,23 +84,24 @@ impl EngineFollower {
                 !self.networks.ours.contains_key(network) && !self.networks.is_shared(network)
             });
         for network in unknown.collect::<Vec<_>>() {
-            self.read_shared(&network).await?;
+            self.read_shared(engine, &network).await?;
         }
-        // The container's first query waits for the description, and so for this.
-        self.complete_uplink(id).await;
-        self.send_description(id);
         Ok(())
     }
 
     /// Reads the names in a shared network again, and describes its containers.
-    pub(super) async fn refresh_shared(&mut self, network: &str) -> Result<(), ReconcileError> {
-        let mut members = self.read_shared(network).await?;
+    pub(super) async fn refresh_shared(
+        &mut self,
+        engine: &EngineAccess,
+        network: &str,
+    ) -> Result<(), ReconcileError> {
+        let mut members = self.read_shared(engine, network).await?;
         members.retain(|id| !self.containers.endpoints(id).is_empty());
         if members.is_empty() {
             self.networks.shared.remove(network);
         }
         for id in members {
-            self.send_description(&id);
+            self.send_description(engine, &id);
         }
         Ok(())
     }
@@ -134,13 +155,17 @@ impl EngineFollower {
     }
 
     /// Stores the names in a network of another driver, and returns its containers.
-    async fn read_shared(&mut self, id: &str) -> Result<Vec<String>, ReconcileError> {
-        let listed = self.inspect(id).await?;
+    async fn read_shared(
+        &mut self,
+        engine: &EngineAccess,
+        id: &str,
+    ) -> Result<Vec<String>, ReconcileError> {
+        let listed = engine.inspect(id).await?;
         let mut names = BTreeSet::new();
         let mut is_complete = true;
         // The default bridge has no names.
         for (container, endpoint) in listed.containers.iter().filter(|_| listed.name != "bridge") {
-            self.containers.inspect_if_new(&self.client, container);
+            self.containers.inspect_if_new(&engine.client, container);
             is_complete &= self.containers.get(container).is_some()
                 || container.starts_with(UNCONNECTED_PREFIX);
             let aliases = self
@@ -159,7 +184,8 @@ impl EngineFollower {
         Ok(listed.containers.into_keys().collect())
     }
 
-    fn send_description(&self, id: &str) {
+    /// Has no effect until the engine has shown the current start of the container.
+    pub(super) fn send_description(&self, engine: &EngineAccess, id: &str) {
         let attachments = self.current_attachments(id);
         let searched = attachments
             .iter()
@@ -187,7 +213,8 @@ impl EngineFollower {
             .iter()
             .filter_map(|(attachment, _)| endpoint_id(&attachment.endpoint).ok())
         {
-            self.controller
+            engine
+                .controller
                 .sandbox_dns
                 .describe(endpoint, &searched, is_complete);
         }

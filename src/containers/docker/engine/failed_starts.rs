@@ -21,9 +21,10 @@ use weft_plugin::{CallError, Client};
 
 use super::{
     ReconcileError,
+    access::EngineAccess,
+    container_list::{ContainerSummary, list_containers},
     listing::{EngineContainer, EngineEvent},
     process::EngineProcess,
-    stopped_containers::{ContainerSummary, list_containers},
 };
 
 /// First and longest pause between two searches, each with one attempt for each container.
@@ -86,18 +87,13 @@ impl StartSignals {
 }
 
 impl FailedStarts {
-    pub(super) fn new(
-        client: &Client,
-        process: &EngineProcess,
-        controller: &Controller,
-        driver: &str,
-    ) -> Self {
+    pub(super) fn new(engine: &EngineAccess, process: &EngineProcess) -> Self {
         Self {
             // A slow start must not open the circuit breaker of the client that follows the engine.
-            client: Client::new(client.address().clone(), START_MAX),
+            client: Client::new(engine.client.address().clone(), START_MAX),
             process: process.clone(),
-            controller: controller.clone(),
-            driver: driver.to_owned(),
+            controller: engine.controller.clone(),
+            driver: engine.driver.clone(),
             failed: BTreeMap::new(),
             conflicts: BTreeMap::new(),
         }

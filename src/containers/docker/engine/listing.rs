@@ -385,6 +385,11 @@ impl EngineContainer {
         self.state.running
     }
 
+    /// Returns whether it has a label that needs a network of Weft.
+    pub(super) fn has_network_labels(&self) -> bool {
+        self.own_labels.first_for_network().is_some()
+    }
+
     pub(super) fn has_published_ports(&self) -> bool {
         self.host_config.publish_all_ports || !self.host_config.port_bindings.is_empty()
     }

@@ -15,11 +15,14 @@
 //! only if that network was removed, not if its record is missing in the database. An address is released only if the engine's lists do
 //! not contain it for some seconds.
 
+mod access;
 mod addresses;
 mod adoption;
 mod bridge_pools;
 mod container_files;
+mod container_list;
 mod copies;
+mod copy_requests;
 mod descriptions;
 mod dns_probe;
 mod engine_checks;
@@ -30,6 +33,7 @@ mod inspection;
 mod listing;
 mod names;
 mod naming;
+mod network_lists;
 mod new_endpoints;
 mod other_pools;
 mod outside_labels;
@@ -37,29 +41,23 @@ mod process;
 mod readiness;
 mod reconcile;
 mod removals;
+mod report;
 mod requests;
-mod shutdown;
 mod starting;
 mod stopped_containers;
 mod unused_addresses;
 mod uplinks;
 mod withdraw;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
 pub use self::withdraw::{WithdrawError, try_withdraw};
 use self::{
-    addresses::ContainerAddresses, dns_probe::DnsProbe, follow::EngineFollower,
-    names::ContainerCache, new_endpoints::NewEndpoints, process::EngineProcess,
+    access::EngineAccess, addresses::ContainerAddresses, container_list::ContainerLister,
+    follow::EngineFollower, new_endpoints::NewEndpoints, process::EngineProcess,
 };
 pub(super) use self::{
     bridge_pools::overlap, container_files::ContainerFiles, requests::FollowerRequest,
@@ -168,55 +166,22 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let socket = config.socket.display().to_string();
-    let mut follower = EngineFollower {
-        client: Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX),
-        process: EngineProcess::new(&config.socket),
-        driver: config.driver,
-        controller,
-        new_endpoints: changes.endpoints,
-        creations: changes.creations,
-        addresses: ContainerAddresses::new(clients),
-        has_dns_listener: dns.is_some(),
-        version: Default::default(),
-        networks: Default::default(),
-        removals: Default::default(),
-        uplinks: Default::default(),
-        requests: changes.requests,
-        start_signals: changes.start_signals,
-        other_pools: Default::default(),
-        unapplied_options: BTreeMap::new(),
-        bridge_pools: Vec::new(),
-        reconnected: BTreeSet::new(),
-        dns_probe: DnsProbe::new(dns),
-        containers: ContainerCache::default(),
-        has_listed_labels: false,
-        outside: BTreeSet::new(),
-        old_names: Default::default(),
-        readiness: Default::default(),
-        places: Default::default(),
-        named: BTreeMap::new(),
-        unused: Default::default(),
-        seen: BTreeSet::new(),
-        warnings: Default::default(),
-        view: EngineView::default(),
-        swarm_checked: None,
+    let client = Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX);
+    let process = EngineProcess::new(&config.socket);
+    let lister = ContainerLister {
+        client: client.clone(),
+        process: process.clone(),
     };
-    let lister = stopped_containers::ContainerLister {
-        client: follower.client.clone(),
-        process: follower.process.clone(),
-    };
-    follower
-        .controller
-        .networks
-        .set_engine_containers(Arc::new(lister));
+    controller.networks.set_engine_containers(Arc::new(lister));
+    let engine = EngineAccess::new(client, config.driver, controller.clone());
+    let addresses = ContainerAddresses::new(clients);
+    let mut follower = EngineFollower::new(engine, &process, changes, addresses, dns);
     let followed = async {
         let mut backoff = Backoff::new(RETRY);
         let mut is_logged = false;
         loop {
-            follower.process.until_accepting().await;
-            let followed = follower.follow().await;
-            follower.report_stopped();
-            match followed {
+            process.until_accepting().await;
+            match follower.follow().await {
                 Ok(()) => {
                     tracing::info!(socket, "Docker engine stopped, waiting for its start");
                     backoff.reset();
@@ -227,8 +192,8 @@ pub async fn run(
                         socket,
                         "the socket belongs to Podman, not to Docker: ignored"
                     );
-                    follower.controller.engine.clear_state();
-                    follower.process.until_other_socket().await;
+                    controller.engine.clear_state();
+                    process.until_other_socket().await;
                 }
                 Err(error) if !is_logged => {
                     tracing::info!(socket, %error, "Docker engine not running, waiting for its start");

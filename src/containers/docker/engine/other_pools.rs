@@ -15,25 +15,39 @@ use weft_controller::{Faults, PROJECT_LABEL};
 use weft_core::model::NetworkRecord;
 
 use super::{
-    ReconcileError, adoption::definition_of, follow::EngineFollower, listing::EngineNetwork,
-    reconcile::NetworkLists, stopped_containers::list_containers,
+    ReconcileError, access::EngineAccess, adoption::definition_of, container_list::list_containers,
+    copy_requests::CopyCreator, listing::EngineNetwork, network_lists::NetworkLists,
 };
+use crate::docker::creations::Creations;
 
 /// Time for which such a network must have no container. The first one often follows its creation at once.
 const UNUSED_MIN: Duration = Duration::from_secs(5);
 
-/// Since when each of these networks has no container, by the engine's id.
-#[derive(Default)]
-pub(super) struct OtherPools(BTreeMap<String, Instant>);
+pub(super) struct OtherPools {
+    engine: EngineAccess,
+    creations: Creations,
+    creator: CopyCreator,
+    /// Since when each of these networks has no container, by the engine's id.
+    unused_since: BTreeMap<String, Instant>,
+}
 
-impl EngineFollower {
+impl OtherPools {
+    pub(super) fn new(engine: &EngineAccess, creations: &Creations, creator: &CopyCreator) -> Self {
+        Self {
+            engine: engine.clone(),
+            creations: creations.clone(),
+            creator: creator.clone(),
+            unused_since: BTreeMap::new(),
+        }
+    }
+
     /// Replaces the networks of Compose projects that wait for another network, and so start no container.
     pub(super) async fn correct_pools_of(
-        &mut self,
+        &self,
+        lists: &NetworkLists,
         projects: &BTreeSet<String>,
     ) -> Result<(), ReconcileError> {
-        let lists = self.read_lists().await?;
-        for (network, record) in self.with_other_pool(&lists).await? {
+        for (network, record) in self.with_other_pool(lists).await? {
             if network
                 .labels
                 .get(PROJECT_LABEL)
@@ -50,7 +64,7 @@ impl EngineFollower {
         &mut self,
         lists: &NetworkLists,
     ) -> Result<bool, ReconcileError> {
-        let before = std::mem::take(&mut self.other_pools.0);
+        let before = std::mem::take(&mut self.unused_since);
         let mut faults = Faults::default();
         for (network, record) in self.with_other_pool(lists).await? {
             let filters = json!({"network": [network.id, network.name]});
@@ -58,28 +72,32 @@ impl EngineFollower {
                 .get(&network.id)
                 .copied()
                 .unwrap_or_else(Instant::now);
-            if !list_containers(&self.client, &filters).await?.is_empty() {
+            if !list_containers(&self.engine.client, &filters)
+                .await?
+                .is_empty()
+            {
                 faults.warnings.push(format!(
                     "Docker shows another subnet for its network {} than the containers have, which does not affect them: use `weft network inspect {}`; Weft corrects it when this host has no container in it",
                     network.name, record.name
                 ));
             } else if since.elapsed() < UNUSED_MIN || self.creations.is_busy() {
-                self.other_pools.0.insert(network.id.clone(), since);
+                self.unused_since.insert(network.id.clone(), since);
             } else {
                 self.correct_pool(network, record).await?;
             }
         }
-        self.controller
+        self.engine
+            .controller
             .reachability
             .report_faults("docker pools", faults);
-        Ok(self.other_pools.0.is_empty())
+        Ok(self.unused_since.is_empty())
     }
 
     async fn with_other_pool<'a>(
         &self,
         lists: &'a NetworkLists,
     ) -> Result<Vec<(&'a EngineNetwork, &'a NetworkRecord)>, ReconcileError> {
-        let pools = self.controller.engine.notes().await?.other_pools;
+        let pools = self.engine.controller.engine.notes().await?.other_pools;
         let networks = lists
             .listed
             .iter()
@@ -92,19 +110,21 @@ impl EngineFollower {
     }
 
     async fn correct_pool(
-        &mut self,
+        &self,
         network: &EngineNetwork,
         record: &NetworkRecord,
     ) -> Result<(), ReconcileError> {
-        self.client
+        self.engine
+            .client
             .delete(&format!("/networks/{}", network.id))
             .await?;
-        self.create_copy(
-            record,
-            &network.name,
-            definition_of(network),
-            network.internal,
-        )
-        .await
+        self.creator
+            .create_copy(
+                record,
+                &network.name,
+                definition_of(network),
+                network.internal,
+            )
+            .await
     }
 }

@@ -14,8 +14,8 @@ use weft_controller::{ControllerError, PROJECT_LABEL};
 use weft_core::model::{NetworkId, NetworkRecord};
 
 use super::{
-    ReconcileError, follow::EngineFollower, reconcile::NetworkLists,
-    stopped_containers::list_containers,
+    ReconcileError, access::EngineAccess, container_list::list_containers, listing::EngineNetwork,
+    network_lists::NetworkLists,
 };
 use crate::docker::definition::project_of;
 
@@ -42,74 +42,56 @@ impl NetworkRemovals {
         self.0.extend(copied.map(|network| (*network, None)));
     }
 
-    /// Returns whether Compose may be about to create a missing copy.
-    pub(super) fn may_be_replaced(&self, network: NetworkId) -> bool {
-        self.0.contains_key(&network)
+    /// Returns the networks whose copy Compose may be about to create.
+    pub(super) fn may_be_replaced(&self) -> BTreeSet<NetworkId> {
+        self.0.keys().copied().collect()
+    }
+
+    /// Ends the wait for the copies that are missing now.
+    pub(super) fn forget_missing(&mut self) {
+        self.0.retain(|_, missing_since| missing_since.is_none());
     }
 }
 
-impl EngineFollower {
-    /// Ends the wait for replacements: a prune is none.
-    pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
-        self.read_lists().await?;
-        self.removals
-            .0
-            .retain(|_, missing_since| missing_since.is_none());
-        Ok(())
-    }
-
-    /// Notes that the project of a container runs on this host.
-    pub(super) async fn record_project_of(&self, id: &str) -> Result<(), ControllerError> {
-        if let Some(container) = self.containers.get(id)
-            && let Some(project) = container.own_labels.get(PROJECT_LABEL)
-        {
-            self.record_project(project, |name| container.refers_to(name))
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Notes that a project runs on this host, and the names of the networks that it uses here.
-    pub(super) async fn record_project(
-        &self,
-        project: &String,
-        is_used: impl Fn(&str) -> bool,
-    ) -> Result<(), ControllerError> {
-        let noted = self.controller.engine.change_notes(|notes| {
-            for (id, network) in &self.networks.ours {
-                if let Some(copy) = self.networks.listed.get(id)
-                    && copy.labels.get(PROJECT_LABEL) == Some(project)
-                {
-                    *notes.of_projects.entry(*network).or_default() |= is_used(&copy.name);
-                }
+/// Notes that a project runs on this host, and the names of the networks that it uses here.
+pub(super) async fn record_project<'a>(
+    engine: &EngineAccess,
+    copies: impl Iterator<Item = (&'a EngineNetwork, NetworkId)>,
+    project: &String,
+    is_used: impl Fn(&str) -> bool,
+) -> Result<(), ControllerError> {
+    let noted = engine.controller.engine.change_notes(|notes| {
+        for (copy, network) in copies {
+            if copy.labels.get(PROJECT_LABEL) == Some(project) {
+                *notes.of_projects.entry(network).or_default() |= is_used(&copy.name);
             }
-        });
-        noted.await
-    }
-
-    /// Returns those of the networks without a copy that Compose owns on this host.
-    pub(super) async fn left_to_compose(
-        &self,
-        mut missing: Vec<&NetworkRecord>,
-    ) -> Result<BTreeSet<NetworkId>, ReconcileError> {
-        let is_used_here = self.controller.engine.notes().await?.of_projects;
-        missing.retain(|record| is_used_here.contains_key(&record.id));
-        if missing.is_empty() {
-            return Ok(BTreeSet::new());
         }
-        let containers = list_containers(&self.client, &json!({})).await?;
-        missing.retain(|record| {
-            let Some(project) = project_of(record) else {
-                return false;
-            };
-            let is_down = !containers
-                .iter()
-                .any(|container| container.project() == Some(&project));
-            let is_needed = containers
-                .iter()
-                .any(|container| container.refers_to(record.name.as_str()));
-            (is_down || is_used_here[&record.id]) && !is_needed
-        });
-        Ok(missing.iter().map(|record| record.id).collect())
+    });
+    noted.await
+}
+
+/// Returns those of the networks without a copy that Compose owns on this host.
+pub(super) async fn left_to_compose(
+    engine: &EngineAccess,
+    mut missing: Vec<&NetworkRecord>,
+) -> Result<BTreeSet<NetworkId>, ReconcileError> {
+    let is_used_here = engine.controller.engine.notes().await?.of_projects;
+    missing.retain(|record| is_used_here.contains_key(&record.id));
+    if missing.is_empty() {
+        return Ok(BTreeSet::new());
     }
+    let containers = list_containers(&engine.client, &json!({})).await?;
+    missing.retain(|record| {
+        let Some(project) = project_of(record) else {
+            return false;
+        };
+        let is_down = !containers
+            .iter()
+            .any(|container| container.project() == Some(&project));
+        let is_needed = containers
+            .iter()
+            .any(|container| container.refers_to(record.name.as_str()));
+        (is_down || is_used_here[&record.id]) && !is_needed
+    });
+    Ok(missing.iter().map(|record| record.id).collect())
 }

@@ -1,21 +1,19 @@
 //! Stopped containers. They refer to a network by the engine's id, which changes when the copy is created again, for example after
 //! `docker network prune`. They would not start, so they are connected to the new copy with the same settings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use futures_util::{FutureExt, future::BoxFuture};
-use serde::{Deserialize, de::IgnoredAny};
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
-use weft_api::null_as_default;
-use weft_controller::EngineContainers;
-use weft_plugin::{CallError, Client};
 
 use super::{
     ContainerFiles, ReconcileError,
-    follow::EngineFollower,
-    listing::{EngineNetwork, query_value},
-    process::EngineProcess,
-    reconcile::NetworkLists,
+    access::EngineAccess,
+    container_list::{ContainerSummary, list_containers},
+    failed_starts::StartSignals,
+    listing::EngineNetwork,
+    network_lists::NetworkLists,
+    removals::record_project,
 };
 use crate::docker::definition::MAC_OPTION;
 
@@ -33,123 +31,32 @@ const OF_LAST_START: [&str; 10] = [
     "DNSNames",
 ];
 
-/// A container in a list, or the result of its inspection.
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct ContainerSummary {
-    pub(super) id: String,
-    /// Only in a list. Each begins with a slash.
-    #[serde(deserialize_with = "null_as_default")]
-    names: Vec<String>,
-    #[serde(deserialize_with = "null_as_default")]
-    network_settings: SummaryNetworks,
-    /// A text in a list.
-    state: Value,
-    /// Only in a list.
-    #[serde(deserialize_with = "null_as_default")]
-    labels: SummaryLabels,
+pub(super) struct StoppedContainers {
+    engine: EngineAccess,
+    start_signals: StartSignals,
+    /// Networks of the engine to which all stopped containers of their name refer.
+    reconnected: BTreeSet<String>,
 }
 
-/// The other labels may be large.
-#[derive(Deserialize, Default)]
-struct SummaryLabels {
-    #[serde(rename = "com.docker.compose.project")]
-    project: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct SummaryNetworks {
-    #[serde(deserialize_with = "null_as_default")]
-    networks: BTreeMap<String, Map<String, Value>>,
-}
-
-/// Lists the containers that match the engine's filters, running or not.
-pub(super) async fn list_containers(
-    client: &Client,
-    filters: &Value,
-) -> Result<Vec<ContainerSummary>, CallError> {
-    let path = format!("/containers/json?all=1&filters={}", query_value(filters));
-    client.list(&path).await
-}
-
-impl ContainerSummary {
-    /// Returns the name of its Compose project.
-    pub(super) fn project(&self) -> Option<&String> {
-        self.labels.project.as_ref()
+impl StoppedContainers {
+    pub(super) fn new(engine: &EngineAccess, start_signals: &StartSignals) -> Self {
+        Self {
+            engine: engine.clone(),
+            start_signals: start_signals.clone(),
+            reconnected: BTreeSet::new(),
+        }
     }
 
-    /// Returns whether it has settings for the network with this name.
-    pub(super) fn refers_to(&self, network: &str) -> bool {
-        self.network_settings.networks.contains_key(network)
-    }
-
-    /// Returns the name and the id of each of its networks. The id is empty until it has run there.
-    pub(super) fn networks(&self) -> impl Iterator<Item = (&str, &str)> {
-        let all = self.network_settings.networks.iter();
-        all.map(|(name, settings)| {
-            let id = settings.get("NetworkID").and_then(Value::as_str);
-            (name.as_str(), id.unwrap_or_default())
-        })
-    }
-
-    /// Returns its settings for a network, if they have an id that the engine no longer lists.
-    fn stale_settings(&self, network: &str, lists: &NetworkLists) -> Option<&Map<String, Value>> {
-        let settings = self.network_settings.networks.get(network)?;
-        let id = settings.get("NetworkID")?.as_str()?;
-        let is_listed = lists.listed.iter().any(|listed| listed.id == id);
-        (!id.is_empty() && !is_listed).then_some(settings)
-    }
-}
-
-/// Asks the engine for the containers of a network.
-pub(super) struct ContainerLister {
-    pub(super) client: Client,
-    pub(super) process: EngineProcess,
-}
-
-impl EngineContainers for ContainerLister {
-    fn use_network<'a>(&'a self, id: &'a str) -> BoxFuture<'a, bool> {
-        let is_used = async move {
-            if !self.process.is_accepting() {
-                return true;
-            }
-            // A container that has never started knows only the name.
-            let Ok(network) = self
-                .client
-                .get::<EngineNetwork>(&format!("/networks/{id}"))
-                .await
-            else {
-                return true;
-            };
-            let listed =
-                list_containers(&self.client, &json!({"network": [id, network.name]})).await;
-            !listed.is_ok_and(|containers| containers.is_empty())
-        };
-        is_used.boxed()
-    }
-
-    fn until_answered(&self) -> BoxFuture<'_, ()> {
-        let answered = async {
-            if self.process.is_accepting() {
-                // An error is an answer, too. The follower reports an engine that has stopped.
-                let _answer = self.client.get::<IgnoredAny>("/version").await;
-            }
-        };
-        answered.boxed()
-    }
-}
-
-impl EngineFollower {
     /// Lets stopped containers refer to a missing copy by its name. Compose may create it, and then starts them at once.
     pub(super) async fn forget_removed_ids(
         &mut self,
         lists: &NetworkLists,
         problems: &mut Vec<String>,
     ) {
+        self.reconnected.retain(|id| lists.has(id));
         for record in lists.records() {
             let name = record.name.to_string();
-            if self.removals.may_be_replaced(record.id)
+            if lists.may_be_replaced.contains(&record.id)
                 && lists.listed.iter().all(|listed| listed.name != name)
             {
                 let missing = EngineNetwork {
@@ -175,16 +82,18 @@ impl EngineFollower {
         }
         let name = &network.name;
         let filters = json!({"network": [name], "status": ["created", "exited", "restarting"]});
-        let stopped = match list_containers(&self.client, &filters).await {
+        let stopped = match list_containers(&self.engine.client, &filters).await {
             Ok(stopped) => stopped,
             Err(error) => {
-                self.warn(&network.id, &error.to_string());
+                self.engine.warn(&network.id, &error.to_string());
                 return false;
             }
         };
         for project in BTreeSet::from_iter(stopped.iter().filter_map(ContainerSummary::project)) {
-            if let Err(error) = self.record_project(project, |used| used == name).await {
-                self.warn(&network.id, &error.to_string());
+            if let Err(error) =
+                record_project(&self.engine, lists.copies(), project, |used| used == name).await
+            {
+                self.engine.warn(&network.id, &error.to_string());
                 return false;
             }
         }
@@ -192,14 +101,10 @@ impl EngineFollower {
         // The engine cannot connect a container between two attempts. The next one fails, and leaves it stopped.
         let (restarting, stale): (Vec<_>, Vec<_>) = stopped
             .iter()
-            .filter(|container| container.stale_settings(name, lists).is_some())
-            .partition(|container| container.state == "restarting");
+            .filter(|container| stale_settings(container, name, lists).is_some())
+            .partition(|container| container.is_in_state("restarting"));
         for container in stale {
-            let shown = container
-                .names
-                .first()
-                .unwrap_or(&container.id)
-                .trim_start_matches('/');
+            let shown = container.name();
             match self.reconnect(&container.id, network, lists).await {
                 Ok(()) => tracing::info!(network = name, container = shown, "stopped container connected to the new copy of its network"),
                 Err(error) => problems.push(format!(
@@ -222,15 +127,21 @@ impl EngineFollower {
         lists: &NetworkLists,
     ) -> Result<(), ReconcileError> {
         // The list lacks the aliases.
-        let container: ContainerSummary =
-            self.client.get(&format!("/containers/{id}/json")).await?;
-        let Some(settings) = container.stale_settings(&network.name, lists) else {
+        let container: ContainerSummary = self
+            .engine
+            .client
+            .get(&format!("/containers/{id}/json"))
+            .await?;
+        let Some(settings) = stale_settings(&container, &network.name, lists) else {
             return Ok(());
         };
         let mut settings = settings.clone();
         settings.retain(|name, _| !OF_LAST_START.contains(&name.as_str()));
         let mut settings = Value::Object(settings);
-        let file = ContainerFiles::new(&self.controller).await?.read(id).await;
+        let file = ContainerFiles::new(&self.engine.controller)
+            .await?
+            .read(id)
+            .await;
         if file.is_none() {
             tracing::warn!(
                 container = id,
@@ -253,28 +164,21 @@ impl EngineFollower {
         // This replaces the settings of the same name in one step.
         let request = json!({"Container": id, "EndpointConfig": settings});
         let path = format!("/networks/{}/connect", network.name);
-        self.client.post::<IgnoredAny>(&path, &request).await?;
+        self.engine
+            .client
+            .post::<IgnoredAny>(&path, &request)
+            .await?;
         Ok(())
     }
+}
 
-    /// Forgets the containers that were removed while this node did not follow the engine.
-    pub(super) async fn forget_removed_containers(&self) {
-        let forgotten = async {
-            let engine = &self.controller.engine;
-            let stored = engine.remembered_containers().await?;
-            if !stored.is_empty() {
-                let listed: Vec<ContainerSummary> =
-                    self.client.list("/containers/json?all=1").await?;
-                let listed: BTreeSet<String> =
-                    listed.into_iter().map(|container| container.id).collect();
-                for id in stored.difference(&listed) {
-                    engine.forget_container(id).await?;
-                }
-            }
-            Ok::<(), ReconcileError>(())
-        };
-        if let Err(error) = forgotten.await {
-            tracing::debug!(%error, "cannot forget the addresses of removed containers");
-        }
-    }
+/// Returns the settings of a container for a network, if they have an id that the engine no longer lists.
+fn stale_settings<'a>(
+    container: &'a ContainerSummary,
+    network: &str,
+    lists: &NetworkLists,
+) -> Option<&'a Map<String, Value>> {
+    let settings = container.settings(network)?;
+    let id = settings.get("NetworkID")?.as_str()?;
+    (!id.is_empty() && !lists.has(id)).then_some(settings)
 }

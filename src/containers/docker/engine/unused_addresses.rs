@@ -7,8 +7,13 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_controller::ReservedAddress;
+use weft_controller::{Controller, ControllerError, ReservedAddress};
 use weft_core::model::{EndpointId, NetworkId};
+
+use super::{
+    endpoint_id,
+    listing::{EngineNetwork, IpamConfig},
+};
 
 /// Time for which an address must be missing in the engine's lists. A call in progress takes milliseconds.
 const UNUSED_MIN: Duration = Duration::from_secs(5);
@@ -21,6 +26,22 @@ pub(super) struct EngineUsage {
 }
 
 impl EngineUsage {
+    /// Adds the endpoints and addresses of an inspected network.
+    pub(super) fn record(&mut self, listed: &EngineNetwork, network: NetworkId) {
+        let mut addresses: Vec<_> = listed
+            .ipam
+            .config
+            .iter()
+            .flat_map(IpamConfig::auxiliary)
+            .collect();
+        for endpoint in listed.containers.values() {
+            self.endpoints.extend(endpoint_id(&endpoint.id).ok());
+            addresses.extend(endpoint.addresses());
+        }
+        let addresses = addresses.into_iter().map(|address| (network, address));
+        self.addresses.extend(addresses);
+    }
+
     fn has(&self, reserved: &ReservedAddress) -> bool {
         let endpoint = reserved
             .endpoint
@@ -39,8 +60,30 @@ pub(super) struct UnusedAddresses {
 }
 
 impl UnusedAddresses {
+    /// Releases addresses and endpoints that the engine no longer has, and returns their number.
+    pub(super) async fn release(
+        &mut self,
+        controller: &Controller,
+        in_use: &EngineUsage,
+    ) -> Result<usize, ControllerError> {
+        let reserved = controller.engine.reserved().await?;
+        let released = self.update(reserved, in_use, Instant::now());
+        for unused in &released {
+            if let Some(endpoint) = unused.endpoint {
+                controller.engine.remove(unused.network, endpoint).await?;
+            }
+            controller
+                .engine
+                .free_address(unused.network, unused.address)
+                .await?;
+            let (network, address) = (unused.network, unused.address);
+            tracing::info!(%network, %address, "address released: no container has it");
+        }
+        Ok(released.len())
+    }
+
     /// Compares held addresses with those in use, and returns the ones to release.
-    pub(super) fn update(
+    fn update(
         &mut self,
         reserved: Vec<ReservedAddress>,
         in_use: &EngineUsage,

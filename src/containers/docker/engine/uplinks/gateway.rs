@@ -10,10 +10,10 @@ use weft_core::{
 };
 use weft_dataplane::{GatewayLimits, GatewayUplink};
 
-use super::{UplinkError, open};
+use super::{ContainerUplinks, UplinkError, open};
 use crate::docker::engine::{
+    descriptions::EngineInventory,
     endpoint_id,
-    follow::EngineFollower,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
 };
 
@@ -43,18 +43,19 @@ pub(in crate::docker) async fn prepare_gateway(controller: &Controller, endpoint
     }
 }
 
-impl EngineFollower {
+impl ContainerUplinks {
     /// Completes the uplink of a running container. Returns the warnings about it.
     pub(super) async fn apply_gateway(
         &mut self,
+        known: &EngineInventory,
         id: &str,
         sandbox: &str,
     ) -> Result<Vec<String>, UplinkError> {
-        let attachments = self.current_attachments(id).into_iter();
+        let attachments = known.current_attachments(id).into_iter();
         let endpoints = Vec::from_iter(
             attachments.filter_map(|(attachment, _)| endpoint_id(&attachment.endpoint).ok()),
         );
-        let listed = self
+        let listed = known
             .networks
             .listed
             .values()
@@ -63,8 +64,8 @@ impl EngineFollower {
         let bridge = listed
             .and_then(EngineNetwork::bridge_interface)
             .unwrap_or_else(|| GATEWAY_BRIDGE.to_owned());
-        let mut uplink = desired(&self.controller, bridge, &endpoints).await?;
-        let last = self.uplinks.gateways.get(id);
+        let mut uplink = desired(&self.engine.controller, bridge, &endpoints).await?;
+        let last = self.gateways.get(id);
         if last.is_some_and(|last| last.uplink.mtu.is_some()) {
             // The routes get the MTU of their link again.
             uplink.mtu.get_or_insert(u32::MAX);
@@ -85,11 +86,11 @@ impl EngineFollower {
                     uplink,
                     limits,
                 };
-                self.uplinks.gateways.insert(id.to_owned(), compared);
+                self.gateways.insert(id.to_owned(), compared);
                 limits
             }
         };
-        let has_ports = self
+        let has_ports = known
             .containers
             .get(id)
             .is_some_and(|container| container.has_published_ports());

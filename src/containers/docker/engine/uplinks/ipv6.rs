@@ -13,9 +13,9 @@ use weft_core::model::Prefix;
 use weft_dataplane::Ipv6Uplink;
 use weft_plugin::CallError;
 
-use super::{UplinkError, open};
+use super::{ContainerUplinks, UplinkError, open};
 use crate::docker::engine::{
-    follow::EngineFollower,
+    descriptions::EngineInventory,
     listing::{EngineNetwork, short_id},
 };
 
@@ -39,33 +39,38 @@ pub(super) async fn detach(sandbox: &str) -> io::Result<()> {
     }
 }
 
-impl EngineFollower {
+impl ContainerUplinks {
     /// Attaches a container before its start. Before Docker 28, its sandbox does not exist yet, so only the bridge is created.
-    pub(in crate::docker) async fn handle_uplink_request(&mut self, network: &str, sandbox: &str) {
-        let is_routed = self
+    pub(in crate::docker::engine) async fn handle_request(
+        &self,
+        known: &mut EngineInventory,
+        network: &str,
+        sandbox: &str,
+    ) {
+        let is_routed = known
             .networks
             .listed
             .get(network)
             .is_some_and(|network| !network.internal);
-        if is_routed && let Err(error) = self.attach_ipv6(sandbox, Ipv6Addr::LOCALHOST).await {
+        if is_routed && let Err(error) = self.attach_ipv6(known, sandbox, Ipv6Addr::LOCALHOST).await
+        {
             tracing::debug!(%error, "cannot give a container its IPv6 uplink before its start, retrying after it");
         }
     }
 
     /// Removes the uplinks of containers that have left their networks while no daemon ran. Returns whether that is complete.
-    pub(in crate::docker) async fn prune_uplinks(&mut self) -> bool {
+    pub(in crate::docker::engine) async fn prune(&mut self, known: &EngineInventory) -> bool {
         let bridge = self
-            .listed_ipv6_bridge()
+            .listed_ipv6_bridge(known)
             .and_then(EngineNetwork::bridge_interface);
-        let Some(bridge) = bridge.filter(|_| !self.uplinks.is_pruned) else {
-            self.uplinks.is_pruned = true;
+        let Some(bridge) = bridge.filter(|_| !self.is_pruned) else {
+            self.is_pruned = true;
             return true;
         };
-        if self.containers.is_inspecting() {
+        if known.containers.is_inspecting() {
             return false;
         }
         let used: Vec<String> = self
-            .uplinks
             .sandboxes
             .values()
             .filter_map(|sandbox| port_name(sandbox))
@@ -81,19 +86,20 @@ impl EngineFollower {
             io::Result::Ok(())
         };
         match pruned.await {
-            Ok(()) => self.uplinks.is_pruned = true,
-            Err(error) => self.warn(&bridge, &error.to_string()),
+            Ok(()) => self.is_pruned = true,
+            Err(error) => self.engine.warn(&bridge, &error.to_string()),
         }
-        self.uplinks.is_pruned
+        self.is_pruned
     }
 
     /// Attaches a sandbox if it has the address `expected`. Otherwise it has disabled IPv6.
     pub(super) async fn attach_ipv6(
-        &mut self,
+        &self,
+        known: &mut EngineInventory,
         sandbox: &str,
         expected: Ipv6Addr,
     ) -> Result<(), UplinkError> {
-        let Some(bridge) = self.ipv6_bridge().await? else {
+        let Some(bridge) = self.ipv6_bridge(known).await? else {
             return Ok(());
         };
         if !open(sandbox)?.addresses().await?.contains(&expected.into()) {
@@ -115,12 +121,12 @@ impl EngineFollower {
     }
 
     /// Returns the interface of the bridge. Creates it unless a bridge would lead nowhere, because the engine then turns on forwarding.
-    async fn ipv6_bridge(&mut self) -> Result<Option<String>, CallError> {
-        if self.listed_ipv6_bridge().is_none()
-            && self.version.masquerades_ipv6()
+    async fn ipv6_bridge(&self, known: &mut EngineInventory) -> Result<Option<String>, CallError> {
+        if self.listed_ipv6_bridge(known).is_none()
+            && known.version.masquerades_ipv6()
             && Ipv6Uplink::is_useful()
         {
-            let name = ipv6_bridge_name(&self.driver);
+            let name = ipv6_bridge_name(&self.engine.driver);
             let request = json!({
                 "Name": name,
                 "CheckDuplicate": true,
@@ -130,20 +136,23 @@ impl EngineFollower {
                 "IPAM": {"Config": [{"Subnet": SUBNET.to_string(), "Gateway": GATEWAY}]},
                 "Options": {"com.docker.network.bridge.enable_icc": "false"},
             });
-            self.client
+            self.engine
+                .client
                 .post::<IgnoredAny>("/networks/create", &request)
                 .await?;
-            let created: EngineNetwork = self.client.get(&format!("/networks/{name}")).await?;
-            self.networks.listed.insert(created.id.clone(), created);
+            let created: EngineNetwork =
+                self.engine.client.get(&format!("/networks/{name}")).await?;
+            known.networks.listed.insert(created.id.clone(), created);
         }
         Ok(self
-            .listed_ipv6_bridge()
+            .listed_ipv6_bridge(known)
             .and_then(EngineNetwork::bridge_interface))
     }
 
-    fn listed_ipv6_bridge(&self) -> Option<&EngineNetwork> {
-        let name = ipv6_bridge_name(&self.driver);
-        self.networks
+    fn listed_ipv6_bridge<'a>(&self, known: &'a EngineInventory) -> Option<&'a EngineNetwork> {
+        let name = ipv6_bridge_name(&self.engine.driver);
+        known
+            .networks
             .listed
             .values()
             .find(|network| network.name == name)

@@ -14,20 +14,20 @@ use std::{
     path::Path,
 };
 
-use weft_controller::{ControllerError, Faults};
+use weft_controller::ControllerError;
 use weft_core::model::{Mac, NetworkId};
 use weft_dataplane::{OpenSandbox, masquerade_tunnels};
 use weft_plugin::CallError;
 
 pub(in crate::docker) use self::{gateway::prepare_gateway, ipv6::ipv6_bridge_name};
-use super::follow::EngineFollower;
+use super::{access::EngineAccess, descriptions::EngineInventory};
 use crate::docker::definition::{PREFIX_OPTION, interface_prefix};
 
 const UNSEEN_SANDBOXES: &str = "cannot isolate and complete the uplinks of containers, because the daemon does not see their network namespaces; if it runs in a container, mount /run/docker/netns there with the propagation rslave";
 
 /// The uplinks of containers. Removed containers are not in it.
-#[derive(Default)]
 pub(super) struct ContainerUplinks {
+    engine: EngineAccess,
     /// The sandbox of each running container.
     sandboxes: BTreeMap<String, String>,
     /// The containers with a sidecar that may change their network.
@@ -70,6 +70,22 @@ enum UplinkError {
 }
 
 impl ContainerUplinks {
+    pub(super) fn new(engine: &EngineAccess) -> Self {
+        Self {
+            engine: engine.clone(),
+            sandboxes: BTreeMap::new(),
+            with_admin_sidecar: BTreeSet::new(),
+            gateways: BTreeMap::new(),
+            warnings: BTreeMap::new(),
+            is_pruned: false,
+        }
+    }
+
+    /// Returns the warnings about all containers, each once.
+    pub(super) fn warnings(&self) -> BTreeSet<String> {
+        self.warnings.values().flatten().cloned().collect()
+    }
+
     pub(super) fn contains(&self, container: &str) -> bool {
         self.sandboxes.contains_key(container)
     }
@@ -85,14 +101,12 @@ impl ContainerUplinks {
         self.gateways.remove(container);
         self.warnings.remove(container);
     }
-}
 
-impl EngineFollower {
     /// Gives a container the parts that it needs, and removes the others. A failure is a warning in the status, and the next full
-    /// reconciliation repeats the attempt.
-    pub(super) async fn complete_uplink(&mut self, id: &str) {
-        let applied = Box::pin(self.apply_uplink(id)).await;
-        let name = self.containers.name(id).map_or(id, String::as_str);
+    /// reconciliation repeats the attempt. Returns whether the warnings have changed.
+    pub(super) async fn complete(&mut self, known: &mut EngineInventory, id: &str) -> bool {
+        let applied = Box::pin(self.apply_uplink(known, id)).await;
+        let name = known.containers.name(id).map_or(id, String::as_str);
         let warnings = match applied {
             Ok(warnings) => warnings,
             Err(UplinkError::NoSandbox) => vec![UNSEEN_SANDBOXES.to_owned()],
@@ -100,60 +114,41 @@ impl EngineFollower {
                 "cannot complete the uplink of container {name}, retrying: {error}"
             )],
         };
-        let before = self.uplinks.warnings.remove(id).unwrap_or_default();
+        let before = self.warnings.remove(id).unwrap_or_default();
         let is_changed = before != warnings;
         if !warnings.is_empty() {
-            self.uplinks.warnings.insert(id.to_owned(), warnings);
+            self.warnings.insert(id.to_owned(), warnings);
         }
-        if is_changed {
-            self.report_warnings();
-        }
-    }
-
-    /// Replaces the warnings about the engine and its containers in `weft status`.
-    pub(super) fn report_warnings(&self) {
-        let of_engine = self
-            .version
-            .mapped_addresses()
-            .filter(|_| !self.networks.ours.is_empty());
-        let warnings = of_engine
-            .into_iter()
-            .chain(BTreeSet::from_iter(
-                self.uplinks.warnings.values().flatten().cloned(),
-            ))
-            .chain(self.outside_warnings());
-        let faults = Faults {
-            warnings: warnings.collect(),
-            ..Faults::default()
-        };
-        self.controller.reachability.report_faults("docker", faults);
+        is_changed
     }
 
     /// Returns the warnings about the container.
-    async fn apply_uplink(&mut self, id: &str) -> Result<Vec<String>, UplinkError> {
+    async fn apply_uplink(
+        &mut self,
+        known: &mut EngineInventory,
+        id: &str,
+    ) -> Result<Vec<String>, UplinkError> {
         let needs = self
-            .uplink_needs(id)
+            .uplink_needs(known, id)
             .filter(|needs| !has_ended(&needs.sandbox));
         let Some(needs) = needs else {
-            if let Some(sandbox) = self.uplinks.sandboxes.get(id) {
+            if let Some(sandbox) = self.sandboxes.get(id) {
                 ipv6::detach(sandbox).await?;
-                self.uplinks.sandboxes.remove(id);
+                self.sandboxes.remove(id);
             }
             return Ok(Vec::new());
         };
-        self.uplinks
-            .sandboxes
-            .insert(id.to_owned(), needs.sandbox.clone());
+        self.sandboxes.insert(id.to_owned(), needs.sandbox.clone());
         let attached = match needs.ipv6_address.filter(|_| !needs.has_other_ipv6_route) {
-            Some(address) => self.attach_ipv6(&needs.sandbox, address).await,
+            Some(address) => self.attach_ipv6(known, &needs.sandbox, address).await,
             None => ipv6::detach(&needs.sandbox)
                 .await
                 .map_err(UplinkError::from),
         };
         // The isolation must not depend on IPv6.
-        let mut warnings = self.apply_gateway(id, &needs.sandbox).await?;
+        let mut warnings = self.apply_gateway(known, id, &needs.sandbox).await?;
         attached?;
-        let name = self.containers.name(id).map_or(id, String::as_str);
+        let name = known.containers.name(id).map_or(id, String::as_str);
         warnings.extend(needs.has_internal_route.then(|| format!(
             "container {name} has neither Internet access nor ports from --publish, because Docker before 25 takes its default route from its internal bridge; connect it also to a bridge that is not internal, or upgrade Docker"
         )));
@@ -161,7 +156,12 @@ impl EngineFollower {
             return Ok(warnings);
         };
         let gateway = masquerade_tunnels(open(&needs.sandbox)?, &admin.macs).await?;
-        let network = self.controller.context.network_by_id(admin.network).await?;
+        let network = self
+            .engine
+            .controller
+            .context
+            .network_by_id(admin.network)
+            .await?;
         let is_chosen = interface_prefix(&network).is_some_and(|prefix| prefix == "eth");
         let gateway = gateway.filter(|interface| interface != "eth0" && !is_chosen);
         warnings.extend(gateway.map(|interface| format!(
@@ -172,19 +172,19 @@ impl EngineFollower {
     }
 
     /// Returns `None` unless the container runs in a Weft network.
-    fn uplink_needs(&self, id: &str) -> Option<UplinkNeeds> {
-        let attachments = self.current_attachments(id);
-        let container = self
+    fn uplink_needs(&self, known: &EngineInventory, id: &str) -> Option<UplinkNeeds> {
+        let attachments = known.current_attachments(id);
+        let container = known
             .containers
             .get(id)
             .filter(|_| !attachments.is_empty())?;
         let routed = attachments.iter().filter(|(_, network)| !network.internal);
         let (ours, others): (Vec<_>, Vec<_>) =
-            routed.partition(|(_, network)| self.networks.ours.contains_key(&network.id));
-        let is_admin = container.is_network_admin() || self.uplinks.with_admin_sidecar.contains(id);
+            routed.partition(|(_, network)| known.networks.ours.contains_key(&network.id));
+        let is_admin = container.is_network_admin() || self.with_admin_sidecar.contains(id);
         let network = ours
             .first()
-            .and_then(|(_, network)| self.networks.ours.get(&network.id));
+            .and_then(|(_, network)| known.networks.ours.get(&network.id));
         let macs = attachments
             .iter()
             .filter_map(|(attachment, _)| attachment.mac_address.parse().ok());
@@ -200,7 +200,7 @@ impl EngineFollower {
                 .iter()
                 .any(|(attachment, _)| !attachment.ipv6_address.is_empty()),
             has_internal_route: has_internal_bridge
-                && self.version.has_internal_gateways()
+                && known.version.has_internal_gateways()
                 && network.is_some()
                 && others.is_empty(),
             admin: network

@@ -10,14 +10,18 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{events::EventMessage, follow::EngineFollower};
+use super::ContainerNaming;
+use crate::docker::engine::events::EventMessage;
 
 /// The engine signals all containers at once. It does not exit while the stream is open, so this time is short.
 const SIGNALS_WITHIN: Duration = Duration::from_secs(2);
 
-impl EngineFollower {
+impl ContainerNaming {
     /// Reports each container as unhealthy at its stop signal. Ends when all have had it.
-    pub(super) async fn follow_shutdown(&mut self, messages: &mut mpsc::Receiver<EventMessage>) {
+    pub(in crate::docker::engine) async fn follow_shutdown(
+        &mut self,
+        messages: &mut mpsc::Receiver<EventMessage>,
+    ) {
         let deadline = Instant::now() + SIGNALS_WITHIN;
         let mut serving = self.places.all();
         loop {

@@ -1,69 +1,139 @@
 //! Gives endpoints the names of their containers: those of one container after its events, or all in the list of a network.
 
+mod boot;
+mod events;
+mod shutdown;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_controller::{EndpointNames, UpdateEndpoint};
-use weft_core::model::{EndpointId, NetworkId, UnixMillis};
+use weft_controller::{ControllerError, EndpointNames, Faults, PROJECT_LABEL, UpdateEndpoint};
+use weft_core::model::{EndpointId, NetworkId};
 
 use super::{
-    ReconcileError, endpoint_id,
-    follow::{EngineFollower, ReconcileScope},
-    listing::{EngineEvent, EngineNetwork, ListedEndpoint},
-    names::UNCONNECTED_PREFIX,
-    new_endpoints::ConnectedEndpoint,
+    ReconcileError,
+    access::EngineAccess,
+    container_list::ContainerSummary,
+    descriptions::EngineInventory,
+    endpoint_id,
+    engine_checks::EngineVersion,
+    events::{ContainerEndpoints, Place},
+    follow::ReconcileScope,
+    listing::{EngineNetwork, ListedEndpoint},
+    names::{ContainerCache, OldNames, UNCONNECTED_PREFIX},
+    network_lists::NetworkLists,
+    new_endpoints::NewEndpoints,
+    outside_labels::OutsideContainers,
+    readiness::ContainerReadiness,
+    removals::record_project,
+    unused_addresses::EngineUsage,
+    uplinks::ContainerUplinks,
 };
 
-impl EngineFollower {
-    /// Returns what to reconcile after a container was connected to a network.
-    pub(super) fn handle_connect(&mut self, event: EngineEvent) -> ReconcileScope {
-        if event
-            .actor
-            .attributes
-            .get("type")
-            .is_some_and(|driver| *driver != self.driver)
-        {
-            return self.handle_other_network(event);
-        }
-        let network = event.actor.id;
-        let Some(container) = event.actor.attributes.get("container") else {
-            return ReconcileScope::Networks(BTreeSet::new());
-        };
-        self.containers.inspect(&self.client, container);
-        let at = UnixMillis(event.time / 1_000_000);
-        match self.new_endpoints.handle_connect(&network, container, at) {
-            ConnectedEndpoint::Found(endpoint) => {
-                self.containers
-                    .record_endpoint(container, &network, endpoint);
-                ReconcileScope::Container(container.clone())
-            }
-            ConnectedEndpoint::Listed => ReconcileScope::Container(container.clone()),
-            ConnectedEndpoint::Unknown => ReconcileScope::Networks([network].into()),
+/// Publishes the names, labels and health of the engine's containers.
+pub(super) struct ContainerNaming {
+    engine: EngineAccess,
+    new_endpoints: NewEndpoints,
+    known: EngineInventory,
+    uplinks: ContainerUplinks,
+    outside: OutsideContainers,
+    old_names: OldNames,
+    readiness: ContainerReadiness,
+    places: ContainerEndpoints,
+    /// The names that were published for each endpoint. Only changes are published.
+    named: BTreeMap<Place, EndpointNames>,
+    /// The unapplied options that the engine's networks have in addition to their Weft networks.
+    unapplied_options: BTreeMap<String, Vec<String>>,
+}
+
+impl ContainerNaming {
+    pub(super) fn new(engine: &EngineAccess, new_endpoints: NewEndpoints) -> Self {
+        Self {
+            engine: engine.clone(),
+            new_endpoints,
+            known: EngineInventory::default(),
+            uplinks: ContainerUplinks::new(engine),
+            outside: OutsideContainers::new(engine),
+            old_names: OldNames::default(),
+            readiness: ContainerReadiness::default(),
+            places: ContainerEndpoints::default(),
+            named: BTreeMap::new(),
+            unapplied_options: BTreeMap::new(),
         }
     }
 
-    /// Returns what to reconcile after an event that adds no endpoint of Weft: a container has left a network, or entered one of another
-    /// driver.
-    pub(super) fn handle_other_network(&mut self, event: EngineEvent) -> ReconcileScope {
-        let is_shared = self.networks.is_shared(&event.actor.id);
-        if let Some(container) = event.actor.attributes.get("container") {
-            let is_new_network =
-                event.action == "connect" && !self.containers.endpoints(container).is_empty();
-            if is_shared
-                || is_new_network
-                || self.uplinks.contains(container)
-                || self.has_network_labels(container)
-            {
-                self.containers.inspect(&self.client, container);
-            }
+    /// Begins a run of the engine. Returns the endpoints of containers, for the reader of the events.
+    pub(super) async fn start(
+        &mut self,
+        version: EngineVersion,
+    ) -> Result<ContainerEndpoints, ControllerError> {
+        self.known.version = version;
+        self.places = ContainerEndpoints::default();
+        self.named.clear();
+        self.outside = OutsideContainers::new(&self.engine);
+        self.readiness = ContainerReadiness::default();
+        self.forget_removed_containers().await;
+        let label_keys = self.engine.controller.engine.own_label_keys().await?;
+        self.known.containers = ContainerCache::new(label_keys);
+        Ok(self.places.clone())
+    }
+
+    /// Ends a run of the engine.
+    pub(super) fn stop(&mut self) {
+        self.known.containers = ContainerCache::default();
+        self.report_warnings();
+    }
+
+    /// Waits until something must be reconciled without an event. Cancel-safe.
+    pub(super) async fn next_scope(&mut self) -> ReconcileScope {
+        tokio::select! {
+            networks = self.new_endpoints.overdue() => ReconcileScope::Networks(networks),
+            scope = self.known.containers.inspected(&self.engine.client) => scope,
+            container = self.old_names.expired() => ReconcileScope::Container(container),
         }
-        ReconcileScope::Networks(is_shared.then_some(event.actor.id).into_iter().collect())
+    }
+
+    /// Gives a container its uplink for IPv6 before its start.
+    pub(super) async fn prepare_uplink(&mut self, network: &str, sandbox: &str) {
+        self.uplinks
+            .handle_request(&mut self.known, network, sandbox)
+            .await;
+    }
+
+    /// Called with the current lists of networks.
+    pub(super) fn set_networks(&mut self, lists: &NetworkLists) {
+        self.known.networks.replace(&lists.listed, &lists.ours);
+        self.unapplied_options = lists.unapplied_options();
+    }
+
+    /// Inspects the containers of a network again if that has failed. Returns their problems.
+    pub(super) fn retry_incomplete(&mut self, network: &EngineNetwork) -> Vec<String> {
+        self.known
+            .containers
+            .retry_incomplete(&self.engine.client, network)
+    }
+
+    /// Ends a full reconciliation, after all networks were named. Returns whether it is complete.
+    pub(super) async fn end_pass(&mut self, in_use: &EngineUsage) -> Result<bool, ReconcileError> {
+        self.named
+            .retain(|(_, endpoint), _| in_use.endpoints.contains(endpoint));
+        for network in self.known.networks.shared() {
+            self.known.refresh_shared(&self.engine, &network).await?;
+        }
+        self.outside.check_all(&self.known);
+        self.report_warnings();
+        let is_pruned = self.uplinks.prune(&self.known).await;
+        self.outside.inspect(&mut self.known).await;
+        Ok(is_pruned)
     }
 
     /// Names the endpoints of one container; returns whether no change failed.
     pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
-        self.check_outside_container(container);
+        if self.outside.check(&self.known, container) {
+            self.report_warnings();
+        }
         self.record_project_of(container).await?;
         let admin = self
+            .known
             .containers
             .get(container)
             .filter(|known| known.is_network_admin());
@@ -74,12 +144,12 @@ impl EngineFollower {
         {
             self.complete_uplink(&main).await;
         }
-        let endpoints = self.containers.endpoints(container);
-        let shared = self.shared_networks_of(container);
+        let endpoints = self.known.containers.endpoints(container);
+        let shared = self.known.shared_networks_of(container);
         if endpoints.is_empty() {
             return self.name_networks(&shared).await;
         }
-        let known = self.controller.engine.networks().await?;
+        let known = self.engine.controller.engine.networks().await?;
         let mut unclear = shared;
         let mut all = true;
         for (id, endpoint) in endpoints {
@@ -107,6 +177,7 @@ impl EngineFollower {
             return None;
         }
         let mut inspected = self
+            .known
             .containers
             .get(container)
             .into_iter()
@@ -121,12 +192,12 @@ impl EngineFollower {
             return None;
         }
         let listed = ListedEndpoint::new(
-            self.containers.name(container)?.clone(),
+            self.known.containers.name(container)?.clone(),
             endpoint.to_string(),
         );
         Some(EngineNetwork {
             id: network.to_owned(),
-            name: self.networks.listed.get(network)?.name.clone(),
+            name: self.known.networks.listed.get(network)?.name.clone(),
             containers: [(container.to_owned(), listed)].into(),
             ..EngineNetwork::default()
         })
@@ -141,15 +212,15 @@ impl EngineFollower {
         if ids.is_empty() {
             return Ok(all);
         }
-        for (id, network) in self.controller.engine.networks().await? {
+        for (id, network) in self.engine.controller.engine.networks().await? {
             if ids.contains(&id) {
-                let listed = self.inspect(&id).await?;
+                let listed = self.engine.inspect(&id).await?;
                 all &= self.name_listed(&listed, network).await;
             }
         }
         for id in ids {
-            if self.networks.is_shared(id) {
-                self.refresh_shared(id).await?;
+            if self.known.networks.is_shared(id) {
+                self.known.refresh_shared(&self.engine, id).await?;
             }
         }
         Ok(all)
@@ -164,8 +235,11 @@ impl EngineFollower {
             if let Ok(id) = endpoint_id(&endpoint.id) {
                 containers.insert(id, is_connected.then_some(container.as_str()));
             }
-            self.containers.inspect_if_new(&self.client, container);
+            self.known
+                .containers
+                .inspect_if_new(&self.engine.client, container);
             if self
+                .known
                 .containers
                 .record_listed(container, &listed.id, endpoint)
             {
@@ -182,18 +256,14 @@ impl EngineFollower {
 
     /// The health comes first: with its alias, an endpoint becomes a backend. The labels come last: the name of the endpoint is the
     /// default name of its service.
-    pub(super) async fn name_endpoints(
-        &mut self,
-        listed: &EngineNetwork,
-        network: NetworkId,
-    ) -> bool {
+    async fn name_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
         let options = self.unapplied_options.get(&listed.id);
         let options = options.map_or(&[][..], Vec::as_slice);
         let mut health = Vec::new();
         let mut labels = Vec::new();
         let mut unlabelled = Vec::new();
         for (container, endpoint) in &listed.containers {
-            if let Some(known) = self.containers.get(container)
+            if let Some(known) = self.known.containers.get(container)
                 && let Ok(id) = endpoint_id(&endpoint.id)
             {
                 health.extend(
@@ -218,6 +288,7 @@ impl EngineFollower {
             }
         }
         let confirmed = self
+            .engine
             .controller
             .endpoints
             .confirm_unlabelled(network, unlabelled)
@@ -234,7 +305,7 @@ impl EngineFollower {
     }
 
     /// Publishes the health of endpoints, each with the id of its container; returns whether no change failed.
-    pub(super) async fn report_health(
+    async fn report_health(
         &mut self,
         network: NetworkId,
         health: Vec<(&String, EndpointId, bool)>,
@@ -254,7 +325,7 @@ impl EngineFollower {
                 container,
                 endpoint,
                 is_healthy,
-                &self.containers.endpoints(container),
+                &self.known.containers.endpoints(container),
             );
         }
         true
@@ -262,16 +333,20 @@ impl EngineFollower {
 
     /// Stores which labels are the containers' own, because the engine may remove their images. Returns whether that has succeeded.
     async fn remember_own_label_keys(&mut self, listed: &EngineNetwork) -> bool {
-        let keys = self.containers.unstored_keys(listed);
+        let keys = self.known.containers.unstored_keys(listed);
         if keys.is_empty() {
             return true;
         }
-        let stored = self.controller.engine.remember_own_label_keys(keys.clone());
+        let stored = self
+            .engine
+            .controller
+            .engine
+            .remember_own_label_keys(keys.clone());
         if let Err(error) = stored.await {
             tracing::debug!(%error, "cannot store the label keys of containers, retrying");
             return false;
         }
-        self.containers.record_stored_keys(keys);
+        self.known.containers.record_stored_keys(keys);
         true
     }
 
@@ -282,7 +357,12 @@ impl EngineFollower {
         updates: Vec<(EndpointId, UpdateEndpoint)>,
     ) -> bool {
         if !updates.is_empty()
-            && let Err(error) = self.controller.endpoints.update_all(network, updates).await
+            && let Err(error) = self
+                .engine
+                .controller
+                .endpoints
+                .update_all(network, updates)
+                .await
         {
             tracing::warn!(%error, %network, "cannot publish the labels and the health of containers, retrying");
             return false;
@@ -294,7 +374,11 @@ impl EngineFollower {
         let mut changed = Vec::new();
         for (container, endpoint) in &listed.containers {
             let endpoint = (container.as_str(), endpoint);
-            let Some(names) = self.containers.names(&self.old_names, listed, endpoint) else {
+            let Some(names) = self
+                .known
+                .containers
+                .names(&self.old_names, listed, endpoint)
+            else {
                 continue;
             };
             let place = (network, names.endpoint);
@@ -312,6 +396,7 @@ impl EngineFollower {
         changed.sort_by_key(|(is_same, _)| *is_same);
         let changed: Vec<EndpointNames> = changed.into_iter().map(|(_, names)| names).collect();
         match self
+            .engine
             .controller
             .endpoints
             .rename(network, changed.clone())
@@ -336,22 +421,91 @@ impl EngineFollower {
     /// Stores the addresses of a container for its next start.
     async fn remember_addresses(&self, container: &str) {
         let Some(known) = self
+            .known
             .containers
             .get(container)
             .filter(|known| !known.is_temporary())
         else {
             return;
         };
-        let mut endpoints = self.containers.endpoints(container);
+        let mut endpoints = self.known.containers.endpoints(container);
         // At the start of the engine, a stored address may go to another container. This one could then not start.
         endpoints.retain(|network, _| !known.has_fixed_address(network));
         let endpoints = endpoints.into_values().collect();
-        let stored =
-            self.controller
-                .engine
-                .remember_container(container, known.restarts(), endpoints);
+        let stored = self.engine.controller.engine.remember_container(
+            container,
+            known.restarts(),
+            endpoints,
+        );
         if let Err(error) = stored.await {
             tracing::debug!(%error, "cannot store the addresses of a container: its next start may get others");
+        }
+    }
+
+    /// Describes a container of a Weft network to its DNS server, and completes its uplink.
+    async fn describe_container(&mut self, id: &str) -> Result<(), ReconcileError> {
+        self.known.read_other_networks(&self.engine, id).await?;
+        // The container's first query waits for the description, and so for this.
+        self.complete_uplink(id).await;
+        self.known.send_description(&self.engine, id);
+        Ok(())
+    }
+
+    async fn complete_uplink(&mut self, id: &str) {
+        if self.uplinks.complete(&mut self.known, id).await {
+            self.report_warnings();
+        }
+    }
+
+    /// Replaces the warnings about the engine and its containers in `weft status`.
+    fn report_warnings(&self) {
+        let known = &self.known;
+        let of_engine = known.version.mapped_addresses();
+        let warnings = of_engine
+            .filter(|_| !known.networks.ours.is_empty())
+            .into_iter()
+            .chain(self.uplinks.warnings())
+            .chain(self.outside.warnings(known));
+        let faults = Faults {
+            warnings: warnings.collect(),
+            ..Faults::default()
+        };
+        let controller = &self.engine.controller;
+        controller.reachability.report_faults("docker", faults);
+    }
+
+    /// Notes that the project of a container runs on this host.
+    async fn record_project_of(&self, id: &str) -> Result<(), ControllerError> {
+        if let Some(container) = self.known.containers.get(id)
+            && let Some(project) = container.own_labels.get(PROJECT_LABEL)
+        {
+            let copies = self.known.networks.copies();
+            record_project(&self.engine, copies, project, |name| {
+                container.refers_to(name)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Forgets the containers that were removed while this node did not follow the engine.
+    async fn forget_removed_containers(&self) {
+        let forgotten = async {
+            let engine = &self.engine.controller.engine;
+            let stored = engine.remembered_containers().await?;
+            if !stored.is_empty() {
+                let listed: Vec<ContainerSummary> =
+                    self.engine.client.list("/containers/json?all=1").await?;
+                let listed: BTreeSet<String> =
+                    listed.into_iter().map(|container| container.id).collect();
+                for id in stored.difference(&listed) {
+                    engine.forget_container(id).await?;
+                }
+            }
+            Ok::<(), ReconcileError>(())
+        };
+        if let Err(error) = forgotten.await {
+            tracing::debug!(%error, "cannot forget the addresses of removed containers");
         }
     }
 }

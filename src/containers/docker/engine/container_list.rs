@@ -1,0 +1,130 @@
+//! The engine's list of containers. Unlike an inspection, it does not wait for a container that starts.
+
+use std::collections::BTreeMap;
+
+use futures_util::{FutureExt, future::BoxFuture};
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::{Map, Value, json};
+use weft_api::null_as_default;
+use weft_controller::EngineContainers;
+use weft_plugin::{CallError, Client};
+
+use super::{
+    listing::{EngineNetwork, query_value},
+    process::EngineProcess,
+};
+
+/// A container in a list, or the result of its inspection.
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct ContainerSummary {
+    pub(super) id: String,
+    /// Only in a list. Each begins with a slash.
+    #[serde(deserialize_with = "null_as_default")]
+    names: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
+    network_settings: SummaryNetworks,
+    /// A text in a list.
+    state: Value,
+    /// Only in a list.
+    #[serde(deserialize_with = "null_as_default")]
+    labels: SummaryLabels,
+}
+
+/// The other labels may be large.
+#[derive(Deserialize, Default)]
+struct SummaryLabels {
+    #[serde(rename = "com.docker.compose.project")]
+    project: Option<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct SummaryNetworks {
+    #[serde(deserialize_with = "null_as_default")]
+    networks: BTreeMap<String, Map<String, Value>>,
+}
+
+/// Lists the containers that match the engine's filters, running or not.
+pub(super) async fn list_containers(
+    client: &Client,
+    filters: &Value,
+) -> Result<Vec<ContainerSummary>, CallError> {
+    let path = format!("/containers/json?all=1&filters={}", query_value(filters));
+    client.list(&path).await
+}
+
+impl ContainerSummary {
+    /// Returns its name. Only for a list.
+    pub(super) fn name(&self) -> &str {
+        let first = self.names.first();
+        first.unwrap_or(&self.id).trim_start_matches('/')
+    }
+
+    /// Returns whether it is in a state such as `exited`. Only for a list.
+    pub(super) fn is_in_state(&self, state: &str) -> bool {
+        self.state == state
+    }
+
+    /// Returns its settings for the network with this name.
+    pub(super) fn settings(&self, network: &str) -> Option<&Map<String, Value>> {
+        self.network_settings.networks.get(network)
+    }
+
+    /// Returns the name of its Compose project.
+    pub(super) fn project(&self) -> Option<&String> {
+        self.labels.project.as_ref()
+    }
+
+    /// Returns whether it has settings for the network with this name.
+    pub(super) fn refers_to(&self, network: &str) -> bool {
+        self.network_settings.networks.contains_key(network)
+    }
+
+    /// Returns the name and the id of each of its networks. The id is empty until it has run there.
+    pub(super) fn networks(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.network_settings.networks.iter();
+        all.map(|(name, settings)| {
+            let id = settings.get("NetworkID").and_then(Value::as_str);
+            (name.as_str(), id.unwrap_or_default())
+        })
+    }
+}
+
+/// Asks the engine for the containers of a network.
+pub(super) struct ContainerLister {
+    pub(super) client: Client,
+    pub(super) process: EngineProcess,
+}
+
+impl EngineContainers for ContainerLister {
+    fn use_network<'a>(&'a self, id: &'a str) -> BoxFuture<'a, bool> {
+        let is_used = async move {
+            if !self.process.is_accepting() {
+                return true;
+            }
+            // A container that has never started knows only the name.
+            let Ok(network) = self
+                .client
+                .get::<EngineNetwork>(&format!("/networks/{id}"))
+                .await
+            else {
+                return true;
+            };
+            let listed =
+                list_containers(&self.client, &json!({"network": [id, network.name]})).await;
+            !listed.is_ok_and(|containers| containers.is_empty())
+        };
+        is_used.boxed()
+    }
+
+    fn until_answered(&self) -> BoxFuture<'_, ()> {
+        let answered = async {
+            if self.process.is_accepting() {
+                // An error is an answer, too. The follower reports an engine that has stopped.
+                let _answer = self.client.get::<IgnoredAny>("/version").await;
+            }
+        };
+        answered.boxed()
+    }
+}
