@@ -35,6 +35,10 @@ const SANDBOXES: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("weft_s
 /// The only row has the [`EngineNotes`].
 const NOTES: TableDefinition<'_, (), &[u8]> = TableDefinition::new("weft_engine_notes");
 
+/// What the integration of an engine knows of this host, by a key of its choice. It outlasts the node's membership.
+pub(super) const RECORDS: TableDefinition<'_, &str, &str> =
+    TableDefinition::new("weft_engine_records");
+
 /// The last start of a version that updates [`FORMER`].
 const FORMER_AS_OF: &str = "former_as_of";
 
@@ -83,6 +87,7 @@ pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), Storag
     transaction.open_table(FIXED)?;
     transaction.open_table(SANDBOXES)?;
     transaction.open_table(NOTES)?;
+    transaction.open_table(RECORDS)?;
     Ok(())
 }
 
@@ -145,6 +150,28 @@ impl Store {
         self.write(|transaction| {
             let mut table = transaction.open_table(NOTES)?;
             table.insert((), codec::encode(notes).as_slice())?;
+            Ok(())
+        })
+    }
+
+    /// Returns a record about the engine.
+    #[doc(hidden)]
+    pub fn engine_record(&self, key: &str) -> Result<Option<String>, StoreError> {
+        self.read(|transaction| {
+            let found = transaction.open_table(RECORDS)?.get(key)?;
+            Ok(found.map(|text| text.value().to_owned()))
+        })
+    }
+
+    /// Replaces or removes a record about the engine.
+    #[doc(hidden)]
+    pub fn set_engine_record(&self, key: &str, text: Option<&str>) -> Result<(), StoreError> {
+        self.write(|transaction| {
+            let mut table = transaction.open_table(RECORDS)?;
+            match text {
+                Some(text) => table.insert(key, text)?,
+                None => table.remove(key)?,
+            };
             Ok(())
         })
     }

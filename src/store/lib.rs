@@ -309,9 +309,9 @@ impl Store {
         self.set_meta(LEFT, &codec::encode(&cluster))
     }
 
-    /// Deletes everything except the start counter and the used ports: the node has left its cluster.
+    /// Deletes everything except the start counter, the used ports and the records about the engine: the node has left its cluster.
     pub fn clear(&self) -> Result<(), StoreError> {
-        self.clear_except(&[])
+        self.clear_except(&[container_engine::RECORDS.name()])
     }
 
     /// As [`Self::clear`], but keeps the labels and the entries, for a node without endpoints that joins its cluster again.

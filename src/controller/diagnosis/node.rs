@@ -260,7 +260,8 @@ impl NodeDoctor {
         let reported = faults.into_iter().map(Finding::from);
         // The measurement above is newer.
         findings.extend(reported.filter(|finding| finding.check != Check::Tunnels));
-        findings.extend(self.engine.state().iter().flat_map(engine_findings));
+        let engine = self.engine.full_state().await?;
+        findings.extend(engine.iter().flat_map(engine_findings));
         findings.extend(hung_engine);
         findings.extend(self.certificate_finding(&view));
         findings.extend(self.file_findings().await?);

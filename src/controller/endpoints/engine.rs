@@ -149,6 +149,26 @@ impl EngineEndpoints {
             .await
     }
 
+    /// Returns a record of the engine's integration.
+    #[doc(hidden)]
+    pub async fn record(&self, key: &'static str) -> Result<Option<String>, ControllerError> {
+        self.store
+            .access(move |store| store.engine_record(key))
+            .await
+    }
+
+    /// Replaces or removes a record of the engine's integration.
+    #[doc(hidden)]
+    pub async fn set_record(
+        &self,
+        key: &'static str,
+        text: Option<String>,
+    ) -> Result<(), ControllerError> {
+        self.store
+            .access(move |store| store.set_engine_record(key, text.as_deref()))
+            .await
+    }
+
     /// Records why a network is missing in the engine; `None` if there is no problem.
     pub fn report_problem(&self, network: NetworkId, problem: Option<String>) {
         self.networks.set_engine_problem(network, problem);
@@ -180,6 +200,21 @@ impl EngineEndpoints {
 
     pub(crate) fn state(&self) -> Option<EngineView> {
         self.state.borrow().clone()
+    }
+
+    /// As [`Self::state`], with the problems of single networks.
+    pub(crate) async fn full_state(&self) -> Result<Option<EngineView>, ControllerError> {
+        let Some(mut state) = self.state() else {
+            return Ok(None);
+        };
+        let problems = self.networks.engine_problems();
+        let mut networks = self.context.network_list().await?;
+        networks.sort_by(|one, other| one.name.cmp(&other.name));
+        state.problems.extend(networks.iter().filter_map(|network| {
+            let problem = problems.get(&network.id)?;
+            Some(format!("network {}: {problem}", network.name))
+        }));
+        Ok(Some(state))
     }
 
     /// Answers the request of another node for an address.

@@ -23,6 +23,7 @@ use super::{
     copy_requests::CopyCreator,
     listing::{EngineNetwork, IpamConfig},
     network_lists::NetworkLists,
+    projects::ProjectNetworks,
 };
 use crate::docker::{
     creations::Creations,
@@ -185,13 +186,14 @@ impl NetworkAdoption {
         let noted = self.engine.controller.engine.change_notes(|notes| {
             let pools = other_pools.iter().map(|pool| (*pool, network.id.clone()));
             notes.other_pools.extend(pools);
-            if network.name == record.name.as_str()
-                && definition_of(network).is_of_same_project(&record)
-            {
-                notes.of_projects.insert(record.id, true);
-            }
         });
         noted.await?;
+        if network.name == record.name.as_str()
+            && definition_of(network).is_of_same_project(&record)
+        {
+            let controller = &self.engine.controller;
+            ProjectNetworks::change(controller, |projects| projects.set_created(record.id)).await?;
+        }
         self.engine
             .controller
             .engine

@@ -12,6 +12,7 @@ use weft_plugin::{CallError, Client};
 use super::{
     listing::{EngineNetwork, query_value},
     process::EngineProcess,
+    projects::{NetworkUser, service_of},
 };
 
 /// A container in a list, or the result of its inspection.
@@ -36,6 +37,10 @@ pub(super) struct ContainerSummary {
 struct SummaryLabels {
     #[serde(rename = "com.docker.compose.project")]
     project: Option<String>,
+    #[serde(rename = "com.docker.compose.service")]
+    service: Option<String>,
+    #[serde(rename = "com.docker.compose.oneoff")]
+    one_off: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -71,14 +76,15 @@ impl ContainerSummary {
         self.network_settings.networks.get(network)
     }
 
-    /// Returns the name of its Compose project.
-    pub(super) fn project(&self) -> Option<&String> {
-        self.labels.project.as_ref()
-    }
-
-    /// Returns whether it has settings for the network with this name.
-    pub(super) fn refers_to(&self, network: &str) -> bool {
-        self.network_settings.networks.contains_key(network)
+    /// Only for a stopped container in a list.
+    pub(super) fn as_user(&self) -> NetworkUser<'_> {
+        let labels = &self.labels;
+        NetworkUser {
+            project: labels.project.as_ref(),
+            service: service_of(labels.service.as_ref(), labels.one_off.as_ref()),
+            is_running: false,
+            networks: self.networks().map(|(name, _)| name).collect(),
+        }
     }
 
     /// Returns the name and the id of each of its networks. The id is empty until it has run there.

@@ -4,22 +4,35 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
 use tokio::time::Instant;
-use weft_controller::Setup;
+use weft_controller::{ListedNetwork, Setup};
 use weft_core::model::{Family, NetworkId, NetworkRecord, is_internal};
 
 use super::{
     ReconcileError,
     access::EngineAccess,
+    container_list::{ContainerSummary, list_containers},
+    copy_decision::{CopyAction, CopyFacts, CopyFault, FormerNamesake, Namesake, decide},
+    copy_faults,
     copy_requests::CopyCreator,
     listing::EngineNetwork,
     network_lists::NetworkLists,
-    removals::{NetworkRemovals, left_to_compose},
+    ownership::NetworkOwnership,
+    projects::ProjectNetworks,
+    removals::{HASH_LABEL, NetworkRemovals},
 };
 use crate::docker::{
     creations::Creations,
-    definition::{NETWORK_OPTION, NetworkDefinition, TextOptions},
+    definition::{NETWORK_OPTION, NetworkDefinition, TextOptions, project_of},
 };
+
+/// What matters only while a copy is missing.
+#[derive(Default)]
+struct NetworkUsers {
+    containers: Vec<ContainerSummary>,
+    leased_elsewhere: BTreeSet<NetworkId>,
+}
 
 pub(super) struct NetworkCopies {
     engine: EngineAccess,
@@ -43,38 +56,46 @@ impl NetworkCopies {
 
     /// Reads the networks. Forgets those that the engine no longer lists.
     pub(super) async fn read_lists(&mut self) -> Result<NetworkLists, ReconcileError> {
-        let engine = &self.engine.controller.engine;
+        let controller = &self.engine.controller;
+        let engine = &controller.engine;
         // A network that the plugin stores after this may be missing in the list.
         let before = engine.networks().await?;
         let listed: Vec<EngineNetwork> = self.engine.client.get("/networks").await?;
         let ids: BTreeSet<&String> = listed.iter().map(|network| &network.id).collect();
+        let wanted = controller.networks.states().await?;
+        let mut ownership = NetworkOwnership::read(controller).await?;
+        ownership.add_copies(before.keys().cloned());
+        ownership.add_listed(&listed, &self.engine.driver, |name| {
+            let mut records = wanted.iter().map(|state| &state.network);
+            Some(records.find(|record| record.name.as_str() == name)?.id)
+        });
+        if ownership.has_removed(&listed) {
+            let containers = list_containers(&self.engine.client, &json!({})).await?;
+            ownership.forget_unused(&listed, &containers);
+        }
+        ownership.write(controller).await?;
         for id in before.keys().filter(|id| !ids.contains(id)) {
             engine.remove_network(id).await?;
         }
         let mut ours = engine.networks().await?;
         ours.retain(|id, _| ids.contains(id));
-        let wanted = self.engine.controller.networks.states().await?;
         self.seen
             .extend(wanted.iter().map(|state| state.network.id));
         let bridges = listed
             .iter()
             .filter_map(|network| Some((network.bridge_interface()?, network.name.clone())));
-        self.engine
-            .controller
-            .policies
-            .set_bridge_names(bridges.collect());
+        controller.policies.set_bridge_names(bridges.collect());
         let existing: BTreeSet<NetworkId> = wanted.iter().map(|state| state.network.id).collect();
-        let forgotten = engine.change_notes(|notes| {
-            notes.other_pools.retain(|_, id| ids.contains(id));
-            notes
-                .of_projects
-                .retain(|id, _| existing.contains(id) || !self.seen.contains(id));
-        });
-        forgotten.await?;
+        let is_kept = |id: &NetworkId| existing.contains(id) || !self.seen.contains(id);
+        ProjectNetworks::change(controller, |projects| projects.retain(is_kept)).await?;
+        engine
+            .change_notes(|notes| notes.other_pools.retain(|_, id| ids.contains(id)))
+            .await?;
         let mut lists = NetworkLists {
             listed,
             wanted,
             ours,
+            ownership,
             may_be_replaced: BTreeSet::new(),
         };
         self.removals.handle_list(&lists, Instant::now());
@@ -89,88 +110,125 @@ impl NetworkCopies {
         Ok(())
     }
 
-    /// Creates the missing copies; returns whether all that are possible exist.
+    /// Creates the missing copies, and reports those that stay missing. Returns whether all that are possible exist.
     pub(super) async fn create_missing(
-        &mut self,
+        &self,
         lists: &NetworkLists,
+        warnings: &mut Vec<String>,
     ) -> Result<bool, ReconcileError> {
-        let namesake = |record: &NetworkRecord| {
-            let mut listed = lists.listed.iter();
-            listed.find(|network| network.name == record.name.as_str())
+        let (controller, driver) = (&self.engine.controller, &self.engine.driver);
+        let is_missing = |record: &&NetworkRecord| {
+            is_usable(record) && lists.named(record.name.as_str()).is_none()
         };
-        let settled = lists
-            .records()
-            .filter(|record| namesake(record).is_some() || !is_usable(record));
+        let settled = lists.records().filter(|record| !is_missing(record));
         self.creations
             .set_settled(settled.map(|record| record.id).collect());
-        let missing = lists.records().filter(|record| namesake(record).is_none());
-        let left_to_compose = left_to_compose(&self.engine, missing.collect()).await?;
+        let projects = ProjectNetworks::read(controller).await?;
+        let mut users = NetworkUsers::default();
+        if lists.records().filter(is_missing).any(|record| {
+            projects.contains(record.id) || lists.ownership.other(record.name.as_str()).is_some()
+        }) {
+            users.containers = list_containers(&self.engine.client, &json!({})).await?;
+            users.leased_elsewhere = controller.networks.leased_by_others().await?;
+        }
         let mut all = true;
         for state in &lists.wanted {
             let record = &state.network;
             let name = record.name.as_str();
-            let definition = NetworkDefinition::of(record);
-            let problem = match namesake(record) {
-                _ if !is_usable(record) || state.setup != Setup::Ready => None,
-                Some(copy)
-                    if lists.ours.get(&copy.id) == Some(&record.id)
-                        && is_internal(&record.options)
-                        && !copy.internal =>
-                {
-                    Some(format!(
-                        "it is internal, but an older release has created its copy with a default route: stop its containers and run `docker network rm {name}`"
-                    ))
+            let facts = self.facts(state, lists, &projects, &users);
+            let mut problem = None;
+            match decide(facts) {
+                CopyAction::Keep => {
+                    let copy = lists.named(name);
+                    if copy.is_some_and(|copy| !copy.labels.contains_key(HASH_LABEL))
+                        && projects.is_in_restored_copy(record.id)
+                    {
+                        warnings.push(copy_faults::restored_copy(record));
+                    }
                 }
-                Some(_) if lists.ours.values().any(|id| *id == record.id) => None,
-                // Its adoption reports the problem.
-                Some(other)
-                    if other.is_of(&self.engine.driver) && !lists.ours.contains_key(&other.id) =>
-                {
-                    None
-                }
-                Some(other) => {
-                    // It may be the copy of a removed network of this name.
-                    all &= !other.is_of(&self.engine.driver);
-                    let driver = &self.engine.driver;
-                    let is_built_in = ["bridge", "host", "none"].contains(&other.name.as_str());
-                    let removal = if is_built_in { "" } else { "remove it, or " };
-                    Some(format!(
-                        "the engine has another network of this name (driver {}): {removal}create one with another name for this network: docker network create --driver {driver} --ipam-driver {driver} --ipam-opt {NETWORK_OPTION}={name} NAME",
-                        other.driver
-                    ))
-                }
-                None if left_to_compose.contains(&record.id) => None,
-                // Compose may be creating or replacing this network, or a new network has its subnet as a pool.
-                None if (definition.is_some() && self.creations.is_busy())
-                    || lists.may_be_replaced.contains(&record.id)
-                    || record
-                        .subnets
-                        .iter()
-                        .any(|subnet| self.creations.is_undecided(subnet.prefix)) =>
-                {
-                    all = false;
-                    None
-                }
-                None => {
-                    let definition = definition.unwrap_or_else(|| plain_definition(record));
-                    let created = self
-                        .creator
-                        .create_copy(record, name, definition, is_internal(&record.options))
-                        .await;
+                CopyAction::Wait => all = false,
+                action @ (CopyAction::Create | CopyAction::Restore) => {
+                    let created = self.create(record, action == CopyAction::Restore).await;
                     all &= created.is_ok();
-                    created.err().map(|error| error.to_string())
+                    problem = created.err().map(|error| error.to_string());
                 }
-            };
+                CopyAction::Report(fault) => {
+                    // The copy of a removed network ends with its last container.
+                    all &= facts.namesake != Some(Namesake::OfOtherNetwork);
+                    let text = copy_faults::describe(fault, record, lists, driver);
+                    match fault {
+                        CopyFault::NotInternal | CopyFault::NameInUse => problem = Some(text),
+                        CopyFault::NameReserved | CopyFault::ProjectDown => warnings.push(text),
+                    }
+                }
+            }
             match &problem {
                 Some(problem) => self.engine.warn(name, problem),
                 None => self.engine.end_warning(name),
             }
-            self.engine
-                .controller
-                .engine
-                .report_problem(record.id, problem);
+            controller.engine.report_problem(record.id, problem);
+        }
+        if !controller.engine.is_booting_alone() {
+            warnings.extend(copy_faults::unknown_copies(lists, driver));
         }
         Ok(all)
+    }
+
+    fn facts(
+        &self,
+        state: &ListedNetwork,
+        lists: &NetworkLists,
+        projects: &ProjectNetworks,
+        users: &NetworkUsers,
+    ) -> CopyFacts {
+        let record = &state.network;
+        let name = record.name.as_str();
+        let namesake = |listed: &EngineNetwork| match lists.ours.get(&listed.id) {
+            Some(id) if *id != record.id => Namesake::OfOtherNetwork,
+            Some(_) if is_internal(&record.options) && !listed.internal => Namesake::RoutedCopy,
+            Some(_) => Namesake::Copy,
+            None if listed.is_of(&self.engine.driver) => Namesake::Unadopted,
+            None => Namesake::OfOtherDriver,
+        };
+        let former = lists.ownership.other(name).map(|other| {
+            let mut references = users.containers.iter().flat_map(ContainerSummary::networks);
+            FormerNamesake {
+                is_of_compose: other.project.is_some(),
+                has_clashed: other.clashed_with == Some(record.id),
+                has_containers: references
+                    .any(|(of, id)| of == name && !lists.ownership.is_copy(id)),
+            }
+        });
+        let is_leased_elsewhere = users.leased_elsewhere.contains(&record.id);
+        let mut subnets = record.subnets.iter();
+        CopyFacts {
+            is_ready: is_usable(record) && state.setup == Setup::Ready,
+            namesake: lists.named(name).map(namesake),
+            is_available: lists.ours.values().any(|id| *id == record.id),
+            is_of_compose: project_of(record).is_some(),
+            former,
+            project: projects.facts(record, &users.containers, is_leased_elsewhere),
+            may_be_created: (NetworkDefinition::of(record).is_some() && self.creations.is_busy())
+                || lists.may_be_replaced.contains(&record.id)
+                || subnets.any(|subnet| self.creations.is_undecided(subnet.prefix)),
+        }
+    }
+
+    async fn create(
+        &self,
+        record: &NetworkRecord,
+        is_restored: bool,
+    ) -> Result<(), ReconcileError> {
+        if is_restored {
+            let controller = &self.engine.controller;
+            ProjectNetworks::change(controller, |projects| projects.set_restored(record.id))
+                .await?;
+        }
+        let definition = NetworkDefinition::of(record).unwrap_or_else(|| plain_definition(record));
+        let (name, internal) = (record.name.as_str(), is_internal(&record.options));
+        self.creator
+            .create_copy(record, name, definition, internal)
+            .await
     }
 
     /// Removes a network from the engine if its network of Weft was removed. Returns whether this is complete.

@@ -24,6 +24,7 @@ use super::{
     access::EngineAccess,
     container_list::{ContainerSummary, list_containers},
     listing::{EngineContainer, EngineEvent},
+    ownership::NetworkOwnership,
     process::EngineProcess,
 };
 
@@ -175,8 +176,15 @@ impl FailedStarts {
         }
         self.process.until_accepting().await;
         let mut stopped = list_containers(&self.client, &json!({"status": ["exited"]})).await?;
+        let ownership = NetworkOwnership::read(&self.controller).await?;
+        // A container that has not run in a network knows only its name.
         let is_copy = |name: &str, id: &str| {
-            copies.contains_key(id) || records.iter().any(|record| record.name.as_str() == name)
+            let mut names = records.iter().map(|record| record.name.as_str());
+            copies.contains_key(id)
+                || ownership.is_copy(id)
+                || (id.is_empty()
+                    && ownership.other(name).is_none()
+                    && names.any(|own| own == name))
         };
         let needs_weft =
             |container: &ContainerSummary| container.networks().any(|(name, id)| is_copy(name, id));

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_api::null_as_default;
-use weft_controller::UpdateEndpoint;
+use weft_controller::{PROJECT_LABEL, UpdateEndpoint};
 use weft_core::{
     keys::{self, KeyError},
     model::{ContainerLabels, EndpointId, Prefix},
@@ -13,7 +13,11 @@ use weft_core::{
 };
 use weft_dns::Bridge;
 
-use super::{endpoint_id, inspection::ImageManifest};
+use super::{
+    endpoint_id,
+    inspection::ImageManifest,
+    projects::{NetworkUser, service_of},
+};
 use crate::own_labels::with_exposed_port;
 use crate::{
     docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
@@ -370,9 +374,15 @@ impl EngineContainer {
         self.name.trim_start_matches('/')
     }
 
-    /// Returns whether it has settings for the network with this name.
-    pub(super) fn refers_to(&self, network: &str) -> bool {
-        self.network_settings.networks.contains_key(network)
+    pub(super) fn as_user(&self) -> NetworkUser<'_> {
+        let label = |key| self.own_labels.get(key);
+        let one_off = label("com.docker.compose.oneoff");
+        NetworkUser {
+            project: label(PROJECT_LABEL),
+            service: service_of(label("com.docker.compose.service"), one_off),
+            is_running: self.is_running(),
+            networks: Vec::from_iter(self.network_settings.networks.keys().map(String::as_str)),
+        }
     }
 
     /// Returns the MAC address that the user has chosen for the network with this name.

@@ -22,6 +22,8 @@ mod bridge_pools;
 mod container_files;
 mod container_list;
 mod copies;
+mod copy_decision;
+mod copy_faults;
 mod copy_requests;
 mod descriptions;
 mod dns_probe;
@@ -37,9 +39,12 @@ mod network_lists;
 mod new_endpoints;
 mod other_pools;
 mod outside_labels;
+mod ownership;
 mod process;
+mod projects;
 mod readiness;
 mod reconcile;
+mod records;
 mod removals;
 mod report;
 mod requests;
@@ -98,6 +103,9 @@ pub(crate) enum ReconcileError {
     /// The controller failed.
     #[error(transparent)]
     Controller(#[from] ControllerError),
+    /// A [record](records) is damaged.
+    #[error("a stored record about the Docker engine is damaged: {0}")]
+    Record(#[from] serde_json::Error),
 }
 
 /// Notifies the loop of networks and endpoints that the engine creates.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_controller::ListedNetwork;
 use weft_core::model::{NetworkId, NetworkRecord};
 
-use super::listing::EngineNetwork;
+use super::{listing::EngineNetwork, ownership::NetworkOwnership};
 use crate::{docker::definition::added_options, unapplied_options::unapplied_options};
 
 /// The networks of the engine and of the cluster.
@@ -16,6 +16,7 @@ pub(super) struct NetworkLists {
     pub(super) wanted: Vec<ListedNetwork>,
     /// The network of Weft for each listed network that has one.
     pub(super) ours: BTreeMap<String, NetworkId>,
+    pub(super) ownership: NetworkOwnership,
     /// The networks of Weft whose copy Compose may be about to create.
     pub(super) may_be_replaced: BTreeSet<NetworkId>,
 }
@@ -29,6 +30,11 @@ impl NetworkLists {
     /// Returns whether the engine lists a network with this id.
     pub(super) fn has(&self, id: &str) -> bool {
         self.listed.iter().any(|listed| listed.id == id)
+    }
+
+    /// Returns the engine's network with this name.
+    pub(super) fn named(&self, name: &str) -> Option<&EngineNetwork> {
+        self.listed.iter().find(|listed| listed.name == name)
     }
 
     /// Returns the networks of the engine that belong to a network of Weft.

@@ -104,6 +104,7 @@ impl NetworkReconciler {
     ) -> Result<bool, ReconcileError> {
         let mut lists = self.copies.read_lists().await?;
         let mut problems = Vec::new();
+        let mut warnings = Vec::new();
         let mut all = true;
         let adopted = self
             .adoption
@@ -118,7 +119,7 @@ impl NetworkReconciler {
             .reservations
             .reserve_subnets(&lists, &mut problems)
             .await;
-        all &= self.copies.create_missing(&lists).await?;
+        all &= self.copies.create_missing(&lists, &mut warnings).await?;
         let mut in_use = EngineUsage::default();
         for (network, id) in lists.copies() {
             if lists.records().any(|record| record.id == id) {
@@ -134,7 +135,9 @@ impl NetworkReconciler {
                 all &= self.copies.remove_if_gone(network, id).await;
             }
         }
+        warnings.extend(self.stopped.warnings());
         report.set_problems(problems);
+        report.set_warnings(warnings);
         all &= naming.end_pass(&in_use).await?;
         // Other endpoints may wait for the names of the removed ones.
         all &= self

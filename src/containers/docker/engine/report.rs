@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::Instant;
-use weft_controller::{EngineView, ListedNetwork};
+use weft_controller::{EngineView, Faults, ListedNetwork};
 use weft_core::model::NetworkRecord;
 
 use super::{
@@ -81,6 +81,16 @@ impl EngineReport {
         }
         self.view.problems = problems;
         self.publish();
+    }
+
+    /// Replaces the warnings about networks.
+    pub(super) fn set_warnings(&self, warnings: Vec<String>) {
+        let faults = Faults {
+            warnings,
+            ..Faults::default()
+        };
+        let reachability = &self.engine.controller.reachability;
+        reachability.report_faults("docker networks", faults);
     }
 
     /// Returns `false` while the engine joins a swarm.

@@ -1,7 +1,9 @@
 //! Stopped containers. They refer to a network by the engine's id, which changes when the copy is created again, for example after
 //! `docker network prune`. They would not start, so they are connected to the new copy with the same settings.
+//!
+//! **Invariant:** a container is connected only if its former network was one of Weft.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
@@ -13,7 +15,7 @@ use super::{
     failed_starts::StartSignals,
     listing::EngineNetwork,
     network_lists::NetworkLists,
-    removals::record_project,
+    projects::ProjectNetworks,
 };
 use crate::docker::definition::MAC_OPTION;
 
@@ -36,6 +38,8 @@ pub(super) struct StoppedContainers {
     start_signals: StartSignals,
     /// Networks of the engine to which all stopped containers of their name refer.
     reconnected: BTreeSet<String>,
+    /// The warning about each of them whose name stopped containers know as that of another network.
+    warnings: BTreeMap<String, String>,
 }
 
 impl StoppedContainers {
@@ -44,7 +48,12 @@ impl StoppedContainers {
             engine: engine.clone(),
             start_signals: start_signals.clone(),
             reconnected: BTreeSet::new(),
+            warnings: BTreeMap::new(),
         }
+    }
+
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.warnings.values().cloned()
     }
 
     /// Lets stopped containers refer to a missing copy by its name. Compose may create it, and then starts them at once.
@@ -54,6 +63,7 @@ impl StoppedContainers {
         problems: &mut Vec<String>,
     ) {
         self.reconnected.retain(|id| lists.has(id));
+        self.warnings.retain(|id, _| lists.has(id));
         for record in lists.records() {
             let name = record.name.to_string();
             if lists.may_be_replaced.contains(&record.id)
@@ -77,7 +87,7 @@ impl StoppedContainers {
         lists: &NetworkLists,
         problems: &mut Vec<String>,
     ) -> bool {
-        if self.reconnected.contains(&network.id) {
+        if self.reconnected.contains(&network.id) && !self.warnings.contains_key(&network.id) {
             return true;
         }
         let name = &network.name;
@@ -89,13 +99,24 @@ impl StoppedContainers {
                 return false;
             }
         };
-        for project in BTreeSet::from_iter(stopped.iter().filter_map(ContainerSummary::project)) {
-            if let Err(error) =
-                record_project(&self.engine, lists.copies(), project, |used| used == name).await
-            {
-                self.engine.warn(&network.id, &error.to_string());
-                return false;
+        let users = stopped.iter().map(ContainerSummary::as_user);
+        let recorded =
+            ProjectNetworks::record_users(&self.engine.controller, lists.copies(), users);
+        if let Err(error) = recorded.await {
+            self.engine.warn(&network.id, &error.to_string());
+            return false;
+        }
+        let is_of_other = |id| !lists.ownership.is_copy(id);
+        let mut others = stopped.iter();
+        match others.find(|container| removed_id(container, name, lists).is_some_and(is_of_other)) {
+            Some(container) if lists.has(&network.id) => {
+                let shown = container.name();
+                let warning = format!(
+                    "the stopped container {shown} cannot start, because it was in another network with the name {name}: remove it, or move it to Weft with `docker network disconnect --force {name} {shown} && docker network connect {name} {shown}`"
+                );
+                self.warnings.insert(network.id.clone(), warning);
             }
+            Some(_) | None => drop(self.warnings.remove(&network.id)),
         }
         let before = problems.len();
         // The engine cannot connect a container between two attempts. The next one fails, and leaves it stopped.
@@ -172,13 +193,24 @@ impl StoppedContainers {
     }
 }
 
-/// Returns the settings of a container for a network, if they have an id that the engine no longer lists.
+/// Returns the id that a container has for the network with this name, if the engine no longer lists it.
+fn removed_id<'a>(
+    container: &'a ContainerSummary,
+    network: &str,
+    lists: &NetworkLists,
+) -> Option<&'a str> {
+    let (_, id) = container.networks().find(|(name, _)| *name == network)?;
+    (!id.is_empty() && !lists.has(id)).then_some(id)
+}
+
+/// Returns the settings of a container for a network, if they refer to a removed network of Weft.
 fn stale_settings<'a>(
     container: &'a ContainerSummary,
     network: &str,
     lists: &NetworkLists,
 ) -> Option<&'a Map<String, Value>> {
-    let settings = container.settings(network)?;
-    let id = settings.get("NetworkID")?.as_str()?;
-    (!id.is_empty() && !lists.has(id)).then_some(settings)
+    let id = removed_id(container, network, lists)?;
+    container
+        .settings(network)
+        .filter(|_| lists.ownership.is_copy(id))
 }

@@ -6,7 +6,7 @@ mod shutdown;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_controller::{ControllerError, EndpointNames, Faults, PROJECT_LABEL, UpdateEndpoint};
+use weft_controller::{ControllerError, EndpointNames, Faults, UpdateEndpoint};
 use weft_core::model::{EndpointId, NetworkId};
 
 use super::{
@@ -23,8 +23,8 @@ use super::{
     network_lists::NetworkLists,
     new_endpoints::NewEndpoints,
     outside_labels::OutsideContainers,
+    projects::ProjectNetworks,
     readiness::ContainerReadiness,
-    removals::record_project,
     unused_addresses::EngineUsage,
     uplinks::ContainerUplinks,
 };
@@ -119,6 +119,7 @@ impl ContainerNaming {
         for network in self.known.networks.shared() {
             self.known.refresh_shared(&self.engine, &network).await?;
         }
+        self.record_projects().await?;
         self.outside.check_all(&self.known);
         self.report_warnings();
         let is_pruned = self.uplinks.prune(&self.known).await;
@@ -128,10 +129,16 @@ impl ContainerNaming {
 
     /// Names the endpoints of one container; returns whether no change failed.
     pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
+        let named = self.name_in_all_networks(container).await;
+        // The names do not wait for the disk.
+        self.record_projects().await?;
+        named
+    }
+
+    async fn name_in_all_networks(&mut self, container: &str) -> Result<bool, ReconcileError> {
         if self.outside.check(&self.known, container) {
             self.report_warnings();
         }
-        self.record_project_of(container).await?;
         let admin = self
             .known
             .containers
@@ -474,18 +481,12 @@ impl ContainerNaming {
         controller.reachability.report_faults("docker", faults);
     }
 
-    /// Notes that the project of a container runs on this host.
-    async fn record_project_of(&self, id: &str) -> Result<(), ControllerError> {
-        if let Some(container) = self.known.containers.get(id)
-            && let Some(project) = container.own_labels.get(PROJECT_LABEL)
-        {
-            let copies = self.known.networks.copies();
-            record_project(&self.engine, copies, project, |name| {
-                container.refers_to(name)
-            })
-            .await?;
-        }
-        Ok(())
+    /// Notes how the Compose projects of this host use their networks.
+    async fn record_projects(&self) -> Result<(), ReconcileError> {
+        let (controller, known) = (&self.engine.controller, &self.known);
+        let containers = known.containers.iter();
+        let users = containers.map(|(_, container)| container.as_user());
+        ProjectNetworks::record_users(controller, known.networks.copies(), users).await
     }
 
     /// Forgets the containers that were removed while this node did not follow the engine.

@@ -1,0 +1,90 @@
+//! The texts about copies in `weft status`.
+
+use weft_core::model::{NetworkRecord, is_internal, printable};
+
+use super::{copy_decision::CopyFault, network_lists::NetworkLists};
+use crate::docker::definition::{NETWORK_OPTION, project_of};
+
+/// Returns the text of a fault. That of a problem lacks the name of the network, which the status adds.
+pub(super) fn describe(
+    fault: CopyFault,
+    record: &NetworkRecord,
+    lists: &NetworkLists,
+    driver: &str,
+) -> String {
+    let name = record.name.as_str();
+    let create = create_command(record, driver);
+    match fault {
+        CopyFault::NotInternal => format!(
+            "it is internal, but an older release has created its copy with a default route: stop its containers and run `docker network rm {name}`"
+        ),
+        CopyFault::NameInUse => {
+            let other = lists.named(name).map_or("", |other| other.driver.as_str());
+            let is_built_in = ["bridge", "host", "none"].contains(&name);
+            let removal = if is_built_in { "" } else { "remove it, or " };
+            format!(
+                "the engine has another network of this name (driver {other}): {removal}create one with another name for this network: {create} NAME"
+            )
+        }
+        CopyFault::NameReserved => {
+            let other = lists.ownership.other(name);
+            let owner = other
+                .and_then(|other| other.project.as_deref())
+                .map_or_else(
+                    || "stopped containers".to_owned(),
+                    |project| format!("the Compose project {}", printable(project)),
+                );
+            format!(
+                "network {name} is missing in Docker, because {owner} had another network of this name on this host; to give the name to Weft, start a project that defines the network with the driver {driver}, or run `{create} {name}`"
+            )
+        }
+        CopyFault::ProjectDown => format!(
+            "network {name} is missing in Docker, because its Compose project {} is down on this host; for other containers, start that project, or run `{create} {name}`",
+            project(record)
+        ),
+    }
+}
+
+/// Returns the warning about a project that runs in a copy which Compose has not created.
+pub(super) fn restored_copy(record: &NetworkRecord) -> String {
+    format!(
+        "changes of network {} in the Compose file of project {} have no effect on this host, because Weft has restored the network for other containers after `docker compose down`; use `weft network update`, or remove those containers, and run `down` and `up` again",
+        record.name,
+        project(record)
+    )
+}
+
+/// Returns a warning for each copy of a network that the cluster lacks, as after the node has started with an empty data directory.
+pub(super) fn unknown_copies(lists: &NetworkLists, driver: &str) -> impl Iterator<Item = String> {
+    let unknown = lists.listed.iter().filter(move |network| {
+        let name = network.named_network().unwrap_or(&network.name);
+        network.is_of(driver)
+            && network.labels.contains_key(NETWORK_OPTION)
+            && !lists.ours.contains_key(&network.id)
+            && lists.records().all(|record| record.name.as_str() != name)
+    });
+    unknown.map(|network| {
+        let name = printable(&network.name);
+        format!(
+            "containers cannot use the Docker network {name}, because this cluster has no network of that name: run `docker network rm {name}`, or `weft network create {name}`"
+        )
+    })
+}
+
+/// Returns the command that creates a network of the engine for a network of the cluster, without its name.
+fn create_command(record: &NetworkRecord, driver: &str) -> String {
+    let internal = if is_internal(&record.options) {
+        " --internal"
+    } else {
+        ""
+    };
+    let ipv6 = if record.has_ipv6() { " --ipv6" } else { "" };
+    format!(
+        "docker network create --driver {driver} --ipam-driver {driver}{internal}{ipv6} --ipam-opt {NETWORK_OPTION}={}",
+        record.name
+    )
+}
+
+fn project(record: &NetworkRecord) -> String {
+    printable(&project_of(record).unwrap_or_default())
+}
