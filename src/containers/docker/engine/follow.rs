@@ -15,7 +15,7 @@ use super::{
     engine_checks::EngineInfo,
     events::{EventMessage, WAITING_MAX, read_events},
     failed_starts::{FailedStarts, StartSignals},
-    listing::EngineEvent,
+    listing::{EngineEvent, GATEWAY_BRIDGE},
     naming::ContainerNaming,
     process::EngineProcess,
     reconcile::NetworkReconciler,
@@ -182,6 +182,11 @@ impl EngineFollower {
         match request {
             FollowerRequest::Uplink { network, sandbox } => {
                 self.naming.prepare_uplink(network, sandbox).await;
+            }
+            FollowerRequest::GatewayBridge => {
+                if let Err(error) = self.networks.restore_gateway_bridge().await {
+                    self.engine.warn(GATEWAY_BRIDGE, &error.to_string());
+                }
             }
             FollowerRequest::Move(subnets) => {
                 if let Err(error) = self.networks.move_out_of(subnets).await {

@@ -31,6 +31,7 @@ mod engine_checks;
 mod events;
 mod failed_starts;
 mod follow;
+mod gateway_bridge;
 mod inspection;
 mod listing;
 mod names;
@@ -65,8 +66,8 @@ use self::{
     follow::EngineFollower, new_endpoints::NewEndpoints, process::EngineProcess,
 };
 pub(super) use self::{
-    bridge_pools::overlap, container_files::ContainerFiles, requests::FollowerRequest,
-    starting::StartingContainer, uplinks::prepare_gateway,
+    bridge_pools::overlap, container_files::ContainerFiles, gateway_bridge::lacks_gateway_bridge,
+    requests::FollowerRequest, starting::StartingContainer, uplinks::prepare_gateway,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use weft_controller::{Controller, ControllerError, EngineView};

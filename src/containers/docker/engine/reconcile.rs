@@ -15,6 +15,7 @@ use super::{
     copy_requests::CopyCreator,
     engine_checks::EngineVersion,
     failed_starts::StartSignals,
+    gateway_bridge::GatewayBridge,
     naming::ContainerNaming,
     other_pools::OtherPools,
     report::EngineReport,
@@ -31,6 +32,7 @@ pub(super) struct NetworkReconciler {
     adoption: NetworkAdoption,
     copies: NetworkCopies,
     reservations: SubnetReservations,
+    gateway: GatewayBridge,
     other_pools: OtherPools,
     stopped: StoppedContainers,
     unused: UnusedAddresses,
@@ -51,6 +53,7 @@ impl NetworkReconciler {
             adoption: NetworkAdoption::new(engine, creations, addresses, creator),
             copies: NetworkCopies::new(engine, creations, creator),
             reservations: SubnetReservations::new(engine, Vec::new()),
+            gateway: GatewayBridge::new(engine),
             other_pools: OtherPools::new(engine, creations, creator),
             stopped: StoppedContainers::new(engine, &changes.start_signals),
             unused: UnusedAddresses::default(),
@@ -79,6 +82,12 @@ impl NetworkReconciler {
 
     pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
         self.copies.handle_prune().await
+    }
+
+    /// See [`GatewayBridge::restore`].
+    pub(super) async fn restore_gateway_bridge(&mut self) -> Result<(), ReconcileError> {
+        let lists = self.copies.read_lists().await?;
+        self.gateway.restore(&lists).await
     }
 
     /// See [`NetworkAdoption::move_out_of`].
@@ -120,6 +129,7 @@ impl NetworkReconciler {
             .reserve_subnets(&lists, &mut problems)
             .await;
         all &= self.copies.create_missing(&lists, &mut warnings).await?;
+        problems.extend(self.gateway.compare(&lists).await?);
         let mut in_use = EngineUsage::default();
         for (network, id) in lists.copies() {
             if lists.records().any(|record| record.id == id) {

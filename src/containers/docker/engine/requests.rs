@@ -19,6 +19,8 @@ pub(in crate::docker) enum FollowerRequest {
         network: String,
         sandbox: String,
     },
+    /// Create the operator's [gateway bridge](super::gateway_bridge) again.
+    GatewayBridge,
     /// Correct the [pools](super::other_pools) of these Compose projects.
     Pools(BTreeSet<String>),
     /// Move the new networks of Compose out of these automatic subnets.

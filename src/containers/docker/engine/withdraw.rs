@@ -11,20 +11,13 @@ use weft_plugin::{Client, PluginAddress};
 use super::{
     CALL_MAX, EngineConfig, ReconcileError,
     engine_checks::EngineVersion,
+    gateway_bridge::is_automatic,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
     names::UNCONNECTED_PREFIX,
     process::EngineProcess,
     uplinks::ipv6_bridge_name,
 };
 
-/// The options that the engine gives its gateway bridge.
-const AUTOMATIC_OPTIONS: [&str; 5] = [
-    "bridge.enable_icc",
-    "bridge.enable_ip_masquerade",
-    "bridge.name",
-    "enable_ipv4",
-    "enable_ipv6",
-];
 /// Maximum total time. The engine calls the plugin for each container.
 const WITHDRAW_MAX: Duration = Duration::from_secs(8);
 
@@ -143,15 +136,4 @@ async fn withdraw_with(
         tracing::debug!(%error, "cannot remove {GATEWAY_BRIDGE}, probably because other networks use it");
     }
     Ok(used)
-}
-
-/// Returns whether the engine has created this gateway bridge by itself, and can do so again. One of the operator has settings to keep.
-fn is_automatic(network: &Value) -> bool {
-    let mut options = network["Options"].as_object().into_iter().flatten();
-    // `docker network create` sends an empty object.
-    network["IPAM"]["Options"].is_null()
-        && options.all(|(key, _)| {
-            let name = key.strip_prefix("com.docker.network.");
-            name.is_some_and(|name| AUTOMATIC_OPTIONS.contains(&name))
-        })
 }

@@ -143,6 +143,11 @@ pub(super) enum PluginCallError {
         "this node has no data plane for the network, so the container would not be connected: `weft status` shows the reason"
     )]
     NoInterface,
+    /// The engine would publish the container's ports without the operator's default address.
+    #[error(
+        "your docker_gwbridge was removed, and Weft has not restored it with its options yet: start the container again"
+    )]
+    NoGatewayBridge,
     /// Docker Swarm calls this method, which Weft does not support.
     #[error("Weft does not support networks of Docker Swarm: use `weft network create`")]
     Swarm,
@@ -188,7 +193,9 @@ impl PluginCallError {
             | Self::OtherGateway { .. } => StatusCode::BAD_REQUEST,
             Self::NoInterface => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Swarm => StatusCode::NOT_IMPLEMENTED,
-            Self::NoMember | Self::Starting(_) | Self::Controller(_) => StatusCode::CONFLICT,
+            Self::NoGatewayBridge | Self::NoMember | Self::Starting(_) | Self::Controller(_) => {
+                StatusCode::CONFLICT
+            }
         }
     }
 

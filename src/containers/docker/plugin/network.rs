@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::null_as_default;
 use weft_controller::{ControllerError, EngineEndpoint, Sandbox};
-use weft_core::model::{EndpointId, Family, Name, NetworkId, Prefix};
+use weft_core::model::{EndpointId, Family, Name, NetworkId, Prefix, is_internal};
 use weft_driver::bridge_options;
 
 use super::{
@@ -33,6 +33,8 @@ const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 /// How long a container waits for its uplink for IPv6. Otherwise it gets that just after its start.
 const UPLINK_WITHIN: Duration = Duration::from_secs(3);
+/// How long a container waits for the operator's gateway bridge. Then its start fails.
+const GATEWAY_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -382,6 +384,9 @@ async fn join(
     let network = known_network(&state, &docker_network).await?;
     let record = state.controller.engine.ready_by_id(network).await?;
     let controller = &state.controller;
+    if !is_internal(&record.options) {
+        require_gateway_bridge(&state).await?;
+    }
     let joined = controller.engine.join(network, endpoint, sandbox.clone());
     let joined = match joined.await {
         Ok(joined) => joined,
@@ -412,6 +417,27 @@ async fn join(
     }
     state.changes.notify(docker_network, (network, endpoint));
     Ok(PluginResponse(answer))
+}
+
+/// Restores the operator's gateway bridge. After the join, the engine would create one without its options.
+async fn require_gateway_bridge(state: &HandlerState) -> Result<(), PluginCallError> {
+    let is_missing = async || {
+        let checked = engine::lacks_gateway_bridge(&state.controller).await;
+        checked.map_err(|error| PluginCallError::Rejected(error.to_string()))
+    };
+    if !is_missing().await? {
+        return Ok(());
+    }
+    if state.controller.engine.is_running() {
+        let requests = state.changes.requests();
+        requests
+            .send(FollowerRequest::GatewayBridge, GATEWAY_WITHIN)
+            .await;
+    }
+    if is_missing().await? {
+        return Err(PluginCallError::NoGatewayBridge);
+    }
+    Ok(())
 }
 
 /// From version 28, the engine calls this after it has connected its gateway bridge, and before it starts the first process.
