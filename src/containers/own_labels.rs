@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use weft_controller::IgnoredInput;
 use weft_core::{
     keys::{KeyError, is_of_runtime, is_of_weft, needs_network, unused_label},
-    model::ContainerLabels,
+    model::{ContainerLabels, Port},
     services::{discovery::EXPOSED_PORT, labels::NETWORK},
 };
 
@@ -19,6 +19,8 @@ use weft_core::{
 const OWN_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of the keys that are named as ignored, in bytes. Further ones are ignored too.
 const NAMED_BYTES_MAX: usize = 32 * 1024;
+/// Maximum number of published ports of a container that `weft policy ls` shows. It omits the highest ones.
+const PUBLISHED_MAX: usize = 256;
 const TRAEFIK_ENABLE: &str = "traefik.enable";
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
 /// Labels that Compose gives to containers, and not to the images that it builds.
@@ -140,6 +142,13 @@ pub(super) fn with_exposed_port<'a>(
         labels.insert(EXPOSED_PORT.to_owned(), port.to_string());
     }
     labels
+}
+
+/// Returns the value of the label for the ports that a runtime publishes, which are written as `80/tcp`; `None` without any.
+pub(super) fn published_ports<'a>(ports: impl Iterator<Item = &'a String>) -> Option<String> {
+    let ports = BTreeSet::from_iter(ports.filter_map(|port| port.parse::<Port>().ok()));
+    let texts = Vec::from_iter(ports.iter().take(PUBLISHED_MAX).map(Port::to_string));
+    (!texts.is_empty()).then(|| texts.join(","))
 }
 
 /// Returns the labels that count, and the others.

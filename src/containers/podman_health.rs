@@ -24,14 +24,14 @@ use weft_api::{
 };
 use weft_controller::PodmanReport;
 use weft_core::{
-    keys::is_of_weft,
+    keys::{CONTAINER_PORTS, is_of_weft},
     model::{ContainerLabels, DnsName, EndpointId},
     services::labels::{PROPERTIES, SERVICE, compose_service, mark_stateful},
 };
 use weft_transport::clock::wall;
 
 use super::{
-    own_labels::{OwnLabels, with_exposed_port},
+    own_labels::{OwnLabels, published_ports, with_exposed_port},
     volumes::has_state,
 };
 
@@ -106,6 +106,13 @@ impl FollowedContainer {
         if Vec::deserialize(&inspected["Mounts"]).is_ok_and(|mounts| has_state(&mounts)) {
             mark_stateful(&mut labels);
         }
+        let bindings = inspected["NetworkSettings"]["Ports"].as_object();
+        let bound = bindings
+            .into_iter()
+            .flatten()
+            .filter(|(_, bound)| !bound.is_null());
+        let published = published_ports(bound.map(|(port, _)| port));
+        labels.extend(published.map(|ports| (CONTAINER_PORTS.to_owned(), ports)));
         let mut unsent = self.describe(&inspected, &labels).await;
         let mut update = UpdateEndpoint {
             labels: Some(with_exposed_port(labels, exposed)),

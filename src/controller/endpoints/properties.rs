@@ -5,7 +5,7 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
-    keys,
+    keys::{self, CONTAINER_PORTS},
     model::{ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     services::labels,
     tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
@@ -18,6 +18,9 @@ use crate::{
     ControllerError, EndpointView, Endpoints, context::local_store::LocalStore,
     feature::NetworkFeature,
 };
+
+/// Maximum length of [`CONTAINER_PORTS`]. Runtimes send fewer ports; a longer value of another client is ignored.
+const PORTS_LENGTH_MAX: usize = 4_096;
 
 /// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -100,6 +103,29 @@ impl Endpoints {
         self.update_all(network, updates.collect()).await
     }
 
+    /// Stores the [published ports](CONTAINER_PORTS) of an endpoint's container, and keeps its other labels.
+    #[doc(hidden)]
+    pub async fn set_container_ports(
+        &self,
+        network: NetworkId,
+        id: EndpointId,
+        ports: String,
+    ) -> Result<(), ControllerError> {
+        let stored = self.store.own_endpoint_by_id(network, id).await?;
+        let labels = stored.and_then(|stored| record(&stored, CONTAINER_LABELS));
+        if labels.is_some_and(|labels| labels.get(CONTAINER_PORTS) == Some(&ports)) {
+            return Ok(());
+        }
+        let change = |endpoint: &mut StoredEndpoint| {
+            let mut labels = record(endpoint, CONTAINER_LABELS).unwrap_or_default();
+            labels.insert(CONTAINER_PORTS.to_owned(), ports);
+            set_record(endpoint, CONTAINER_LABELS, Some(&labels));
+        };
+        let this = self.clone();
+        let changed = async move { this.change_entries(network, id, change).await };
+        self.context.run_to_completion(changed).await
+    }
+
     async fn update_stored(
         &self,
         network: &NetworkRecord,
@@ -154,6 +180,10 @@ impl UpdateEndpoint {
             let mut chosen = labels::replicated(network, &endpoint.record.name, all);
             chosen.extend(unused_keys::of_labels(network, all));
             let stored = record(endpoint, CONTAINER_LABELS).unwrap_or_default();
+            // A runtime cannot change them while the container runs.
+            let ports = all.get(CONTAINER_PORTS).or(stored.get(CONTAINER_PORTS));
+            let ports = ports.filter(|ports| ports.len() <= PORTS_LENGTH_MAX);
+            chosen.extend(ports.map(|ports| (CONTAINER_PORTS.to_owned(), ports.clone())));
             if let Some(chosen) = labels::changed(stored, chosen, clock::wall()) {
                 set_record(
                     endpoint,

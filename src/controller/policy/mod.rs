@@ -18,7 +18,7 @@ use tokio::{sync::watch, task::JoinSet};
 use weft_core::{
     model::{NetworkId, NetworkRecord},
     policy::{self, NetworkDenials, NetworkPolicy, PolicyListing, PolicyMode, PolicySnapshot},
-    tables::{CAPABILITIES, SERVICES},
+    tables::{CAPABILITIES, CONTAINER_LABELS, SERVICES},
     watch::EntryScope,
 };
 use weft_dataplane::Dataplane;
@@ -87,7 +87,12 @@ impl Policies {
             let own = services.iter().filter(|row| row.key.0 == record.id);
             let own: Vec<_> = own.map(|row| row.record.clone()).collect();
             let snapshot = self.read(&record).await?;
-            let listing = snapshot.listing(record.name, &own, &nodes);
+            let labels = self.handle.rows(CONTAINER_LABELS.of(record.id)).await?;
+            let labels = labels
+                .into_iter()
+                .map(|row| (row.key, row.record))
+                .collect();
+            let listing = snapshot.listing_with_labels(record.name, &own, &nodes, &labels);
             let mut containers = listing.containers.iter();
             if network.is_some()
                 || snapshot.policy.is_active()

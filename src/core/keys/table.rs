@@ -65,6 +65,9 @@ keys! {
         EXPOSED_PORT = "weft.exposed-port" in RuntimeLabel;
         /// `PROJECT/SERVICE` of a container with a volume.
         STATEFUL = "weft.compose.stateful" in RuntimeLabel;
+        /// The ports of a container that its runtime publishes on the host, as in `80/tcp,53/udp`.
+        #[doc(hidden)]
+        CONTAINER_PORTS = "weft.container-ports" in RuntimeLabel;
         /// Replaces labels that exceed the limit.
         TOO_LARGE = "weft.too-large" in ReplicatedLabel;
         /// The default name of a router and its service.

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Permission, PolicyMode, PolicySnapshot, PolicySource};
 use crate::{
-    model::{EndpointId, Name, NodeId, Port, ServiceRecord},
+    keys::CONTAINER_PORTS,
+    model::{ContainerLabels, EndpointId, Name, NodeId, Port, ServiceRecord},
     services::hosts::ports_name,
 };
 
@@ -51,7 +52,25 @@ impl PolicySnapshot {
         services: &[ServiceRecord],
         nodes: &BTreeMap<NodeId, Name>,
     ) -> PolicyListing {
+        self.listing_with_labels(network, services, nodes, &BTreeMap::new())
+    }
+
+    /// As [`Self::listing`], with the replicated labels of the containers, which have the ports that their runtimes publish.
+    #[doc(hidden)]
+    pub fn listing_with_labels(
+        &self,
+        network: Name,
+        services: &[ServiceRecord],
+        nodes: &BTreeMap<NodeId, Name>,
+        labels: &BTreeMap<EndpointId, ContainerLabels>,
+    ) -> PolicyListing {
         let mut published = BTreeMap::<EndpointId, BTreeSet<Port>>::new();
+        for (endpoint, labels) in labels {
+            let texts = labels.get(CONTAINER_PORTS).into_iter();
+            let ports = texts.flat_map(|text| text.split(','));
+            let ports = ports.filter_map(|port| port.parse().ok());
+            published.insert(*endpoint, ports.collect());
+        }
         for service in services {
             let targets = service.spec.publish.iter().map(|mapping| Port {
                 number: mapping.target,

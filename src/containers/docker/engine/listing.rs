@@ -18,7 +18,7 @@ use super::{
     inspection::ImageManifest,
     projects::{NetworkUser, service_of},
 };
-use crate::own_labels::with_exposed_port;
+use crate::own_labels::{published_ports, with_exposed_port};
 use crate::{
     docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
     own_labels::OwnLabels,
@@ -402,6 +402,13 @@ impl EngineContainer {
 
     pub(super) fn has_published_ports(&self) -> bool {
         self.host_config.publish_all_ports || !self.host_config.port_bindings.is_empty()
+    }
+
+    /// Returns its ports that the engine publishes, as the value of a label.
+    pub(super) fn published_ports(&self) -> Option<String> {
+        let exposed = self.config.exposed_ports.keys();
+        let exposed = exposed.filter(|_| self.host_config.publish_all_ports);
+        published_ports(self.host_config.port_bindings.keys().chain(exposed))
     }
 
     /// Returns why its last start has failed. The engine forgets that at the next start, so a user has not stopped it since.

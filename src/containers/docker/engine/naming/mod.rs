@@ -269,6 +269,7 @@ impl ContainerNaming {
         let mut health = Vec::new();
         let mut labels = Vec::new();
         let mut unlabelled = Vec::new();
+        let mut ports = Vec::new();
         for (container, endpoint) in &listed.containers {
             if let Some(known) = self.known.containers.get(container)
                 && let Ok(id) = endpoint_id(&endpoint.id)
@@ -278,6 +279,7 @@ impl ContainerNaming {
                         .health(container, known, id)
                         .map(|is_healthy| (container, id, is_healthy)),
                 );
+                ports.extend(known.published_ports().map(|published| (id, published)));
                 match known.labels(options) {
                     Some(update) => labels.push((id, update)),
                     None => unlabelled.push(id),
@@ -309,6 +311,22 @@ impl ContainerNaming {
             && is_named
             && is_stored
             && is_described
+            && self.report_ports(network, ports).await
+    }
+
+    /// Publishes the ports that the engine publishes for containers; returns whether no change failed.
+    async fn report_ports(&self, network: NetworkId, ports: Vec<(EndpointId, String)>) -> bool {
+        let endpoints = &self.engine.controller.endpoints;
+        for (endpoint, ports) in ports {
+            if let Err(error) = endpoints
+                .set_container_ports(network, endpoint, ports)
+                .await
+            {
+                tracing::warn!(%error, %network, "cannot publish the ports of a container, retrying");
+                return false;
+            }
+        }
+        true
     }
 
     /// Publishes the health of endpoints, each with the id of its container; returns whether no change failed.
