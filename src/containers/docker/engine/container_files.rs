@@ -55,6 +55,12 @@ impl ContainerFiles {
         spawn_blocking(read).await.ok()?
     }
 
+    /// Returns when the engine has last changed a container.
+    pub(super) async fn written_at(&self, id: &str) -> Option<SystemTime> {
+        let file = tokio::fs::metadata(self.directory.join(id).join(FILE_NAME)).await;
+        file.ok()?.modified().ok()
+    }
+
     /// Lets the next call of [`Self::changed`] return a container.
     pub(super) fn mark_changed(&mut self, id: &str) {
         self.written.remove(id);

@@ -1,12 +1,13 @@
 //! Starts the containers that the engine could not start because of Weft. The engine tries only once, whatever the restart policy is.
 //!
-//! The engine's own record decides, so this also finds a container that failed while no daemon ran.
+//! The engine's own record decides, so this also finds a container that failed while no daemon ran, and respects a user's stop from
+//! that time. A start by a user is repeated only if it has failed because a fixed address was not free yet.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use serde::de::IgnoredAny;
@@ -20,7 +21,7 @@ use weft_core::model::printable;
 use weft_plugin::{CallError, Client};
 
 use super::{
-    ReconcileError,
+    ContainerFiles, ReconcileError,
     access::EngineAccess,
     container_list::{ContainerSummary, list_containers},
     listing::{EngineContainer, EngineEvent},
@@ -37,6 +38,9 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 const START_MAX: Duration = Duration::from_secs(180);
 /// A part of Weft's errors about a fixed address. The engine passes on only their text.
 const ADDRESS_IN_USE: &str = " is in use by ";
+/// The end of Weft's errors about a fixed address that a lost host may still use.
+pub(in crate::docker) const ADDRESS_WAIT: &str =
+    "a container with a restart policy starts by itself when the address is free";
 /// A part of the engine's errors about the namespace of a container that does not run.
 const NO_NAMESPACE: &str = " join ";
 
@@ -53,7 +57,7 @@ pub(super) struct FailedStarts {
 }
 
 /// Events that change which containers can start. All clones share them.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(in crate::docker) struct StartSignals {
     /// Notified when a start may have failed.
     pub(in crate::docker) failure: Arc<Notify>,
@@ -61,13 +65,35 @@ pub(in crate::docker) struct StartSignals {
     pub(super) is_released: watch::Sender<bool>,
     /// The containers that have stopped for another reason. Only a user starts them, and sees the error if that fails.
     ignored: watch::Sender<BTreeSet<String>>,
+    /// Whether a container may have begun to wait for its address since the last search.
+    has_address_wait: watch::Sender<bool>,
+    /// When this daemon began to answer the engine.
+    created: SystemTime,
+}
+
+impl Default for StartSignals {
+    fn default() -> Self {
+        Self {
+            failure: Arc::default(),
+            is_released: watch::Sender::default(),
+            ignored: watch::Sender::default(),
+            has_address_wait: watch::Sender::default(),
+            created: SystemTime::now(),
+        }
+    }
 }
 
 impl StartSignals {
+    /// Notes that a start has failed with [`ADDRESS_WAIT`].
+    pub(in crate::docker) fn notify_address_wait(&self) {
+        self.has_address_wait.send_replace(true);
+    }
+
     /// Called for each run of the engine.
     pub(super) fn reset(&self) {
         self.is_released.send_replace(false);
         self.ignored.send_modify(BTreeSet::clear);
+        self.notify_address_wait();
     }
 
     pub(super) fn handle_event(&self, event: &EngineEvent) {
@@ -76,6 +102,10 @@ impl StartSignals {
             "start" | "destroy" => self.forget(&event.actor.id),
             _ => {}
         }
+    }
+
+    fn is_ignored(&self, id: &str) -> bool {
+        self.ignored.borrow().contains(id)
     }
 
     fn forget(&self, id: &str) {
@@ -104,6 +134,8 @@ impl FailedStarts {
         let mut pause = PAUSE_MIN;
         loop {
             if let Err(error) = Box::pin(self.start_all(&signals)).await {
+                // The next search must be as complete as this one.
+                signals.notify_address_wait();
                 tracing::debug!(%error, "cannot search for containers that have failed to start, retrying");
             }
             if !self.failed.is_empty() {
@@ -120,8 +152,7 @@ impl FailedStarts {
     /// Starts one container after the other, so that each is recognised and gets its last address.
     async fn start_all(&mut self, signals: &StartSignals) -> Result<(), ReconcileError> {
         let found = self.search(signals).await?;
-        self.conflicts
-            .retain(|id, _| signals.ignored.borrow().contains(id));
+        self.conflicts.retain(|id, _| signals.is_ignored(id));
         self.failed = found
             .iter()
             .map(|(id, container)| (id.clone(), problem(container)))
@@ -135,7 +166,7 @@ impl FailedStarts {
         let _ = timeout(RETRY_MAX, released.wait_for(|is_released| *is_released)).await;
         for (id, container) in found {
             // The user may have started and stopped it meanwhile.
-            if self.inspect_failed(&id, signals).await?.is_some() {
+            if !signals.is_ignored(&id) && self.inspect_failed(&id, signals).await?.is_some() {
                 let path = format!("/containers/{id}/start");
                 match self.client.post::<IgnoredAny>(&path, &()).await {
                     Ok(_) => {}
@@ -144,12 +175,7 @@ impl FailedStarts {
                         if error.to_string().contains(ADDRESS_IN_USE)
                             && *signals.is_released.borrow() =>
                     {
-                        signals.ignore(&id);
-                        let name = container.name();
-                        let warning = format!(
-                            "container {name} could not start, because another one has its fixed address: free that and run `docker start {name}`, or remove it"
-                        );
-                        self.conflicts.insert(id.clone(), warning);
+                        self.add_conflict(&id, &container, signals);
                     }
                     Err(error) => {
                         tracing::debug!(container = id, %error, "cannot start a container, retrying");
@@ -165,7 +191,7 @@ impl FailedStarts {
 
     /// Returns the containers that have failed because of Weft, then those that need a namespace of one of them.
     async fn search(
-        &self,
+        &mut self,
         signals: &StartSignals,
     ) -> Result<Vec<(String, EngineContainer)>, ReconcileError> {
         let copies = self.controller.engine.networks().await?;
@@ -175,7 +201,13 @@ impl FailedStarts {
             return Ok(found);
         }
         self.process.until_accepting().await;
-        let mut stopped = list_containers(&self.client, &json!({"status": ["exited"]})).await?;
+        let has_address_wait = signals.has_address_wait.send_replace(false);
+        let states = if has_address_wait || !self.failed.is_empty() {
+            json!(["exited", "created"])
+        } else {
+            json!(["exited"])
+        };
+        let mut stopped = list_containers(&self.client, &json!({ "status": states })).await?;
         let ownership = NetworkOwnership::read(&self.controller).await?;
         // A container that has not run in a network knows only its name.
         let is_copy = |name: &str, id: &str| {
@@ -193,9 +225,19 @@ impl FailedStarts {
         for listed in stopped {
             let needs_weft = needs_weft(&listed);
             let is_waiting = self.failed.contains_key(&listed.id);
+            let was_ignored = signals.is_ignored(&listed.id);
             if (needs_weft || is_waiting || !found.is_empty())
+                && (!was_ignored || (needs_weft && has_address_wait))
                 && let Some(container) = self.inspect_failed(&listed.id, signals).await?
             {
+                let is_retried = has_error(&container, ADDRESS_WAIT)
+                    || (!was_ignored
+                        && (is_waiting
+                            || self.is_engines_start(&listed, &container, signals).await?));
+                if !is_retried {
+                    signals.ignore(&listed.id);
+                    continue;
+                }
                 // The container with its namespace may have been restarting at the last attempt.
                 let is_ours = container.start_error().is_some_and(|error| {
                     let is_missing =
@@ -220,15 +262,49 @@ impl FailedStarts {
         Ok(found)
     }
 
+    /// Returns whether the engine wanted to start a failed container by itself, and no earlier daemon has given up on it.
+    async fn is_engines_start(
+        &mut self,
+        listed: &ContainerSummary,
+        container: &EngineContainer,
+        signals: &StartSignals,
+    ) -> Result<bool, ReconcileError> {
+        if listed.is_in_state("created") {
+            return Ok(false);
+        }
+        let files = ContainerFiles::new(&self.controller).await?;
+        let file = files.read(&listed.id).await;
+        if file.is_some_and(|file| file.has_been_manually_stopped) {
+            let times = container.finished_at().zip(self.process.started_at());
+            let is_stopped_since_boot = times.is_some_and(|(stopped, boot)| stopped > boot);
+            if !container.restarts_always() || is_stopped_since_boot {
+                return Ok(false);
+            }
+        }
+        let failed_at = files.written_at(&listed.id).await;
+        if has_error(container, ADDRESS_IN_USE) && failed_at.is_some_and(|at| at < signals.created)
+        {
+            self.add_conflict(&listed.id, container, signals);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn add_conflict(&mut self, id: &str, container: &EngineContainer, signals: &StartSignals) {
+        signals.ignore(id);
+        let name = container.name();
+        let warning = format!(
+            "container {name} could not start, because another one has its fixed address: free that and run `docker start {name}`, or remove it"
+        );
+        self.conflicts.insert(id.to_owned(), warning);
+    }
+
     /// Returns `None` unless a container has a restart policy, and the engine has failed to start it.
     async fn inspect_failed(
         &self,
         id: &str,
         signals: &StartSignals,
     ) -> Result<Option<EngineContainer>, CallError> {
-        if signals.ignored.borrow().contains(id) {
-            return Ok(None);
-        }
         // Before the request, so that the event of a start during it is not undone.
         signals.ignore(id);
         self.process.until_accepting().await;
@@ -267,6 +343,12 @@ impl Drop for FailedStarts {
         self.conflicts.clear();
         self.report();
     }
+}
+
+fn has_error(container: &EngineContainer, part: &str) -> bool {
+    container
+        .start_error()
+        .is_some_and(|error| error.contains(part))
 }
 
 fn problem(container: &EngineContainer) -> String {

@@ -1,9 +1,14 @@
 //! Types of the engine's API. Unknown fields are ignored, and `null` is the default value.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, SystemTime},
+};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_api::null_as_default;
 use weft_controller::{PROJECT_LABEL, UpdateEndpoint};
 use weft_core::{
@@ -230,6 +235,9 @@ pub(super) struct EngineContainer {
     state: ContainerState,
     #[serde(default, deserialize_with = "null_as_default")]
     mounts: Vec<ContainerMount>,
+    /// Whether a user has stopped it since its last start. Only the container's file has it.
+    #[serde(default)]
+    pub(super) has_been_manually_stopped: bool,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -239,6 +247,7 @@ struct ContainerState {
     paused: bool,
     /// Why its last start has failed.
     error: String,
+    finished_at: String,
     #[serde(deserialize_with = "null_as_default")]
     health: ContainerHealth,
 }
@@ -411,7 +420,7 @@ impl EngineContainer {
         published_ports(self.host_config.port_bindings.keys().chain(exposed))
     }
 
-    /// Returns why its last start has failed. The engine forgets that at the next start, so a user has not stopped it since.
+    /// Returns why its last start has failed. The engine forgets that at the next start.
     pub(super) fn start_error(&self) -> Option<&String> {
         Some(&self.state.error).filter(|error| !error.is_empty())
     }
@@ -536,6 +545,18 @@ impl EngineContainer {
     /// Returns whether the engine removes it when it ends.
     pub(super) fn is_temporary(&self) -> bool {
         self.host_config.auto_remove
+    }
+
+    /// Returns when it has last ended.
+    pub(super) fn finished_at(&self) -> Option<SystemTime> {
+        let parsed = OffsetDateTime::parse(&self.state.finished_at, &Rfc3339).ok()?;
+        let seconds = u64::try_from(parsed.unix_timestamp()).ok()?;
+        SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, parsed.nanosecond()))
+    }
+
+    /// Returns whether the engine starts it at each of its own starts, even after a user's stop.
+    pub(super) fn restarts_always(&self) -> bool {
+        self.host_config.restart_policy.name == "always"
     }
 
     /// Returns whether it has a restart policy.

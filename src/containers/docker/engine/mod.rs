@@ -66,8 +66,9 @@ use self::{
     follow::EngineFollower, new_endpoints::NewEndpoints, process::EngineProcess,
 };
 pub(super) use self::{
-    bridge_pools::overlap, container_files::ContainerFiles, gateway_bridge::lacks_gateway_bridge,
-    requests::FollowerRequest, starting::StartingContainer, uplinks::prepare_gateway,
+    bridge_pools::overlap, container_files::ContainerFiles, failed_starts::ADDRESS_WAIT,
+    gateway_bridge::lacks_gateway_bridge, requests::FollowerRequest, starting::StartingContainer,
+    uplinks::prepare_gateway,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use weft_controller::{Controller, ControllerError, EngineView};
@@ -127,6 +128,11 @@ impl ChangeNotifier {
     /// Notes that the plugin has refused a call.
     pub(super) fn notify_failure(&self) {
         self.start_signals.failure.notify_one();
+    }
+
+    /// Notes that the plugin has refused a fixed address that will be free later.
+    pub(super) fn notify_address_wait(&self) {
+        self.start_signals.notify_address_wait();
     }
 
     pub(super) fn requests(&self) -> &requests::FollowerRequests {

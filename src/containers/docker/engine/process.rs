@@ -9,7 +9,7 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use tokio::{
@@ -101,6 +101,12 @@ impl EngineProcess {
         let is_stopped =
             known.is_activated && fs::symlink_metadata(ACTIVE_SERVICE).is_err() && pid.is_none();
         known.engine.is_none() && !is_stopped
+    }
+
+    /// Returns when the engine has started, if its pid file shows that.
+    pub(super) fn started_at(&self) -> Option<SystemTime> {
+        let file = fs::metadata(self.socket.with_file_name(PID_FILE));
+        file.ok()?.modified().ok()
     }
 
     /// Waits until [`Self::is_accepting`].

@@ -12,7 +12,10 @@ use weft_api::http::types::Failure;
 use weft_controller::ControllerError;
 use weft_core::model::{IdError, LimitError, MacError, Name, Prefix};
 
-use crate::docker::definition::{NETWORK_OPTION, usage};
+use crate::docker::{
+    definition::{NETWORK_OPTION, usage},
+    engine::ADDRESS_WAIT,
+};
 
 /// The media type of the engine's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
@@ -148,6 +151,9 @@ pub(super) enum PluginCallError {
         "your docker_gwbridge was removed, and Weft has not restored it with its options yet: start the container again"
     )]
     NoGatewayBridge,
+    /// A lost host may still use a fixed address.
+    #[error("{0}; {ADDRESS_WAIT}")]
+    AddressWait(String),
     /// Docker Swarm calls this method, which Weft does not support.
     #[error("Weft does not support networks of Docker Swarm: use `weft network create`")]
     Swarm,
@@ -193,9 +199,11 @@ impl PluginCallError {
             | Self::OtherGateway { .. } => StatusCode::BAD_REQUEST,
             Self::NoInterface => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Swarm => StatusCode::NOT_IMPLEMENTED,
-            Self::NoGatewayBridge | Self::NoMember | Self::Starting(_) | Self::Controller(_) => {
-                StatusCode::CONFLICT
-            }
+            Self::AddressWait(_)
+            | Self::NoGatewayBridge
+            | Self::NoMember
+            | Self::Starting(_)
+            | Self::Controller(_) => StatusCode::CONFLICT,
         }
     }
 

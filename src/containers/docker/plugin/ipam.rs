@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, net::IpAddr};
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weft_api::null_as_default;
+use weft_api::{http::types::Failure, null_as_default};
+use weft_controller::ControllerError;
+use weft_core::allocator::AllocatorError;
 use weft_core::model::{Family, NetworkRecord, Prefix};
 
 use super::{
@@ -242,12 +244,31 @@ async fn request_address(
     // It may belong to another subnet of the network than the pool.
     let address = match last {
         Some(reserved) => reserved,
-        None => engine.reserve_address(network.id, (family, wanted)).await?,
+        None => match engine.reserve_address(network.id, (family, wanted)).await {
+            Err(error) if is_address_wait(&error) => {
+                state.changes.notify_address_wait();
+                return Err(PluginCallError::AddressWait(Failure::from(error).message));
+            }
+            reserved => reserved?,
+        },
     };
     Ok(PluginResponse(AddressResponse {
         address,
         data: BTreeMap::new(),
     }))
+}
+
+/// Returns whether a fixed address is refused because a lost host may still use it.
+fn is_address_wait(error: &ControllerError) -> bool {
+    if let ControllerError::Named { error, .. } = error {
+        return is_address_wait(error);
+    }
+    matches!(
+        error,
+        ControllerError::Refused(
+            AllocatorError::AddressLeased { .. } | AllocatorError::AddressInCoolDown { .. }
+        )
+    )
 }
 
 /// Decoded request for an address.
