@@ -55,9 +55,13 @@ pub(super) async fn node(
         }
         NodeCommand::Add { host } => members::add(client, output, &host).await,
         NodeCommand::Label { changes } => members::label(client, output, changes).await,
-        NodeCommand::Rm { nodes, keep_token } => {
+        NodeCommand::Rm {
+            nodes,
+            keep_token,
+            powered_off,
+        } => {
             for_each(output, nodes, async |node| {
-                remove(client, output, node, keep_token).await
+                remove(client, output, node, keep_token, powered_off).await
             })
             .await
         }
@@ -69,12 +73,24 @@ async fn remove(
     output: Output,
     node: &str,
     keep_token: bool,
+    is_powered_off: bool,
 ) -> Result<(), CliError> {
-    let request = async |node: &str| client.member_remove(node, keep_token).await;
+    let request = async |node: &str| {
+        client
+            .member_remove_as(node, keep_token, is_powered_off)
+            .await
+    };
     let removed = with_full_id(node, request, async || members::ids(client).await).await?;
     let others = client.members().await.unwrap_or_default();
+    // Without an answer, the wait is mentioned.
+    let has_networks = !client.networks().await.is_ok_and(|all| all.is_empty());
+    let wait = if has_networks && !is_powered_off {
+        "\nits addresses stay blocked for five minutes, because its host may still use them"
+    } else {
+        ""
+    };
     Ok(output.answer(&removed, |removed| {
-        show_removed(removed) + &show_away(&others)
+        show_removed(removed) + wait + &show_away(&others)
     })?)
 }
 
@@ -140,7 +156,7 @@ fn show_removed(removed: &RemovedMember) -> String {
     let keys = if removed.keys.retired {
         show_rotated(&removed.keys)
     } else {
-        "its name, addresses and vote are free\nthis revokes nothing: with the secret, its host can return as a new node".to_owned()
+        "its name and vote are free\nthis revokes nothing: with the secret, its host can return as a new node".to_owned()
     };
     format!("node {name} {} removed; {keys}{token}", removed.node)
 }

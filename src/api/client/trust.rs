@@ -30,10 +30,21 @@ impl Client {
         member: &str,
         keep_token: bool,
     ) -> Result<RemovedMember, ClientError> {
+        self.member_remove_as(member, keep_token, false).await
+    }
+
+    /// As [`Self::member_remove`]. If the node's host `is_powered_off`, its addresses are free at once.
+    #[doc(hidden)]
+    pub async fn member_remove_as(
+        &self,
+        member: &str,
+        keep_token: bool,
+        is_powered_off: bool,
+    ) -> Result<RemovedMember, ClientError> {
         self.with_longer_deadline(KEY_ROTATION_TIMEOUT)
             .send(
                 Method::DELETE,
-                &member_removal_uri(member, keep_token),
+                &member_removal_uri(member, keep_token, is_powered_off),
                 NO_BODY,
             )
             .await

@@ -45,9 +45,13 @@ pub(super) fn member_uri(member: &str) -> String {
     uri
 }
 
-pub(super) fn member_removal_uri(member: &str, keep_token: bool) -> String {
+pub(super) fn member_removal_uri(member: &str, keep_token: bool, is_powered_off: bool) -> String {
     let kept = keep_token.then_some("true");
-    with_query(member_uri(member), &[("keep_token", kept)])
+    let off = is_powered_off.then_some("true");
+    with_query(
+        member_uri(member),
+        &[("keep_token", kept), ("powered_off", off)],
+    )
 }
 
 pub(super) fn member_watch_uri(from: Option<u64>, labels: bool) -> String {

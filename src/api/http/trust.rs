@@ -31,6 +31,18 @@ pub struct RemoveMember {
     pub keep_token: bool,
 }
 
+/// [`RemoveMember`], with the parameters that were added after its release.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RemovalQuery {
+    /// Whether to keep the join token. The removed node may know it, and could join again.
+    #[serde(default)]
+    keep_token: bool,
+    /// Whether the node's host is powered off. Then its addresses are free at once, instead of after five minutes.
+    #[serde(default)]
+    powered_off: bool,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/keys", keys, "Get keys")
@@ -52,11 +64,12 @@ async fn rotate(
 async fn remove(
     State(controller): State<Controller>,
     PathParams(member): PathParams<String>,
-    QueryString(requested): QueryString<RemoveMember>,
+    QueryString(requested): QueryString<RemovalQuery>,
 ) -> Result<Json<RemovedMember>, Failure> {
-    let removed = controller
-        .trust
-        .removal
-        .remove(&member, requested.keep_token);
+    let removed =
+        controller
+            .trust
+            .removal
+            .remove_as(&member, requested.keep_token, requested.powered_off);
     Ok(Json(removed.await?))
 }

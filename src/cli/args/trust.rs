@@ -85,6 +85,7 @@ example because there is no leader, run it again with the node's id.
 Examples:
   weft node rm n3
   weft node rm 4c43ea8839f18ff9
+  weft node rm n3 --powered-off    its containers with fixed addresses can start elsewhere at once
   weft node rm n3 --keep-token     the host is lost, and its disk cannot be read by others")]
     #[command(aliases = ["remove", "delete"])]
     Rm {
@@ -94,5 +95,8 @@ Examples:
         /// Do not replace the join token. Use this only if no other person can read the disk of the removed node
         #[arg(long)]
         keep_token: bool,
+        /// The host is off, so free its addresses at once. Without this, they stay blocked for five minutes
+        #[arg(long)]
+        powered_off: bool,
     },
 }

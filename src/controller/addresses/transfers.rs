@@ -290,7 +290,7 @@ impl AddressLeases {
         let members = self.handle.live_members().await;
         let members = members.map_err(|stopped| stopped.to_string())?;
         let Some((_, addr)) = members.into_iter().find(|(live, _)| *live == node) else {
-            return Err("it is down: start it, or remove it with `weft node rm`".to_owned());
+            return Err("it is down: start it, or remove it with `weft node rm`, which frees its addresses after five minutes; if its host is off, add `--powered-off` to free them at once".to_owned());
         };
         if let Err(older) = self.members.check_versions(TRANSFER_VERSION).await {
             return Err(self.context.with_names(older).await.to_string());

@@ -10,7 +10,11 @@ pub(super) mod unused;
 pub(super) mod update;
 pub(super) mod usage;
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::sync::{Notify, watch};
 use weft_core::{

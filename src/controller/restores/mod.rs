@@ -289,7 +289,7 @@ impl Restores {
                     "the cluster was recovered, and leases no addresses until {} has reported its own",
                     self.name_of(node).await
                 );
-                let remedy = "start it, or remove it with `weft node rm` and wait five minutes";
+                let remedy = "start it, or remove it with `weft node rm` and wait five minutes; if its host is off, `--powered-off` skips the wait";
                 let fault = FaultCode::Restore.problem(FaultSubject::Nodes(vec![node]), message);
                 Some(fault.with_remedy(": ", remedy))
             }

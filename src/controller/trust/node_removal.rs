@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use weft_core::{
     allocator::{Action, NodeAdmission},
     model::{Name, NodeId},
-    tables::REMOVED,
+    tables::{BLOCKS, CLAIMS, REMOVED},
     wire::key_rotation::KeyRotationGoal,
 };
 use weft_raft::Raft;
@@ -32,6 +32,8 @@ use crate::{
 /// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(45);
 const LEAVE_RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+/// How long a removal waits for the current leases.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 
 /// A node that was removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -94,12 +96,25 @@ impl NodeRemoval {
         which: &str,
         keep_token: bool,
     ) -> Result<RemovedMember, ControllerError> {
+        self.remove_as(which, keep_token, false).await
+    }
+
+    /// As [`Self::remove`]. If the node's host `is_powered_off`, its addresses are free at once.
+    #[doc(hidden)]
+    pub async fn remove_as(
+        &self,
+        which: &str,
+        keep_token: bool,
+        is_powered_off: bool,
+    ) -> Result<RemovedMember, ControllerError> {
         self.context.require_member_table().await?;
         let keep_token = keep_token || !self.context.has_tokens();
         let this = self.clone();
         let which = which.to_owned();
         self.context
-            .run_to_completion(async move { this.remove_now(&which, keep_token).await })
+            .run_to_completion(
+                async move { this.remove_now(&which, keep_token, is_powered_off).await },
+            )
             .await
     }
 
@@ -107,6 +122,7 @@ impl NodeRemoval {
         &self,
         which: &str,
         keep_token: bool,
+        is_powered_off: bool,
     ) -> Result<RemovedMember, ControllerError> {
         let (node, name) = self.find_member(which).await?;
         if node == self.context.node() {
@@ -117,6 +133,9 @@ impl NodeRemoval {
         if self.raft.status().voters == [node] {
             let name = name.map_or_else(|| node.to_string(), |name| name.to_string());
             return Err(ControllerError::OnlyVoter(name));
+        }
+        if is_powered_off {
+            self.check_powered_off(node, which).await?;
         }
         if !self.is_removed(node) {
             // All nodes ignore a removed node, so another node must lead, and the cluster should not need its vote.
@@ -133,6 +152,9 @@ impl NodeRemoval {
                 // It joins again as soon as it learns of its removal. The second token is one that it cannot have requested.
                 self.authorities.rotate_token().await?;
             }
+            if is_powered_off {
+                self.return_leases_of(node).await?;
+            }
             propose(&self.raft, Action::RemoveMember { node }).await?;
             tracing::info!(%node, "node removed from the cluster");
             self.exclude_node(node).await?;
@@ -146,6 +168,64 @@ impl NodeRemoval {
             keys: self.replace_keys().await?,
             token_rotated: !keep_token,
         })
+    }
+
+    /// Fails if the host of a node answers, or if it is too late to return its leases.
+    async fn check_powered_off(&self, node: NodeId, which: &str) -> Result<(), ControllerError> {
+        let live = self.handle.live_members().await?;
+        let away = self.handle.away_members().await?;
+        let text = if self.is_removed(node) {
+            format!(
+                "node {which} is already removed, so its addresses are free five minutes after that: omit --powered-off"
+            )
+        } else if live.iter().any(|(live, _)| *live == node) {
+            format!(
+                "node {which} is not down: power its host off, and repeat the command when `weft members` shows that"
+            )
+        } else if away
+            .iter()
+            .any(|away| away.node == node && away.endpoints > 0)
+        {
+            format!(
+                "the containers of node {which} still answer: power its host off, and repeat the command"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(ControllerError::Named {
+            text,
+            // It has the code for a node that cannot be removed in this way.
+            error: Box::new(ControllerError::OnlyVoter(which.to_owned())),
+        })
+    }
+
+    /// Does what a node does before it leaves. The leases that its removal finds are blocked for five minutes instead.
+    async fn return_leases_of(&self, node: NodeId) -> Result<(), ControllerError> {
+        if !self.context.confirm(CONFIRM_WITHIN).await?.is_confirmed() {
+            return Err(ControllerError::NoLeader);
+        }
+        if let Some(recovered) = self.handle.record(CLAIMS, node).await? {
+            let report = Action::ReportLeases {
+                node,
+                recovered,
+                owned: Vec::new(),
+            };
+            propose(&self.raft, report).await?;
+        }
+        let blocks = self.handle.rows(BLOCKS).await?.into_iter();
+        for block in blocks.filter(|row| row.record.node == node) {
+            let action = Action::ReturnBlock {
+                network: block.record.network,
+                node,
+                prefix: block.record.prefix,
+            };
+            match propose(&self.raft, action).await {
+                // Its network may have been removed meanwhile.
+                Ok(_) | Err(ControllerError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// With a shared secret, the keys stay: the node could derive the next ones too.

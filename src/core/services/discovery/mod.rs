@@ -84,7 +84,8 @@ pub fn prometheus(endpoints: &[LabelledEndpoint]) -> Vec<PrometheusTarget> {
         for (key, value) in &endpoint.labels {
             // Those of Traefik contain password hashes, and Prometheus shows the labels of its targets.
             if key.to_ascii_lowercase().starts_with("traefik")
-                || [DEFAULT_NAME, EXPOSED_PORT, crate::keys::CONTAINER_PORTS].contains(&key.as_str())
+                || [DEFAULT_NAME, EXPOSED_PORT, crate::keys::CONTAINER_PORTS]
+                    .contains(&key.as_str())
             {
                 continue;
             }
