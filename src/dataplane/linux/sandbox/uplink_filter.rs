@@ -1,10 +1,13 @@
 //! The rules of the host that close the other interfaces of containers with an enforced policy.
 //!
 //! ```text
-//! bridge  forward   a default bridge forwards no frame of a neighbour to such a container
+//! bridge  forward   a default bridge forwards no frame of a neighbour to such a container; marks the frames to its former addresses
 //! inet    forward   the host routes only replies and published ports to it
 //! inet    hairpin   masquerades the connections to published ports between it and its neighbours, if Docker has no proxy
 //! ```
+//!
+//! A port ends with its container, but an address stays in the rules until the daemon removes it. Meanwhile another container may get
+//! that address, so the bridge has the last word on its own frames.
 //!
 //! A filter in the container would not work: the host masquerades the containers of other bridges with the address of the gateway.
 
@@ -37,6 +40,8 @@ const TABLE: &str = "weft-uplinks";
 const FORWARD: Chain = Chain::filter("forward", Hook::Forward, -200);
 /// After the NAT rules of the engine.
 const HAIRPIN: Chain = Chain::nat("hairpin", Hook::Postrouting, 110);
+/// The mark of a frame that a bridge forwards to a closed address, but to no closed port. It ends at the container's namespace.
+const OF_OTHER_CONTAINER: u32 = u32::from_be_bytes(*b"wefu");
 
 /// The two tables. They exist only while they protect an interface, and stay when the daemon ends.
 pub struct UplinkFilter {
@@ -51,7 +56,9 @@ enum UplinkElement {
     Port(String),
     /// An address, and the interface of the host that leads to it.
     Closed(IpAddr, String),
-    /// The same for a bridge that the user has created. It is closed only for other bridges, because it may publish ports without NAT.
+    /// The address of a [`Self::Closed`]. Two interfaces of the host can lead to the same one.
+    Address(IpAddr),
+    /// As [`Self::Closed`], for a bridge that the user has created. It is closed only for other bridges, because it may publish ports without NAT.
     Shared(IpAddr, String),
     /// A subnet in which the engine translates only the destination of connections to published ports.
     Hairpin(IpNet),
@@ -61,6 +68,8 @@ enum UplinkElement {
 struct UplinkSets<A> {
     closed: Set<(A, InterfaceName)>,
     shared: Set<(A, InterfaceName)>,
+    /// The addresses of `closed`, in the table of the bridges.
+    addresses: Set<A>,
 }
 
 impl Default for UplinkFilter {
@@ -180,6 +189,7 @@ impl<A: Address + Copy> UplinkSets<A> {
         Self {
             closed: Set::new(format!("closed{version}")),
             shared: Set::new(format!("shared{version}")),
+            addresses: Set::new(format!("addresses{version}")),
         }
     }
 
@@ -196,11 +206,33 @@ impl<A: Address + Copy> UplinkSets<A> {
             match element {
                 UplinkElement::Closed(address, link) => closed.extend(entry(*address, link)),
                 UplinkElement::Shared(address, link) => shared.extend(entry(*address, link)),
-                UplinkElement::Port(_) | UplinkElement::Hairpin(_) => {}
+                UplinkElement::Port(_) | UplinkElement::Address(_) | UplinkElement::Hairpin(_) => {}
             }
         }
         edit.apply(&self.closed, closed).await?;
         edit.apply(&self.shared, shared).await
+    }
+
+    async fn edit_addresses(
+        &self,
+        edit: &mut Edit<'_, '_>,
+        elements: &BTreeSet<UplinkElement>,
+    ) -> io::Result<()> {
+        let mut addresses = Vec::new();
+        for element in elements {
+            if let UplinkElement::Address(address) = element {
+                addresses.extend(typed::<A>(*address).map(|address| (address, ())));
+            }
+        }
+        edit.apply(&self.addresses, addresses).await
+    }
+
+    /// With `br_netfilter`, the frames within a bridge also pass the rules of the host.
+    fn mark_for_other_container(&self) -> Rule {
+        Rule::new()
+            .if_in(destination(), &self.addresses)
+            .if_not_in(output_interface(), &ports())
+            .set_mark(OF_OTHER_CONTAINER)
     }
 
     fn rules(&self) -> Vec<Rule> {
@@ -260,7 +292,12 @@ fn elements(interface: &SandboxInterface) -> Vec<UplinkElement> {
         .bridge()
         .map(|_| UplinkElement::Port(port.link.name.clone()));
     addresses
-        .map(|address| UplinkElement::Closed(address, link.to_owned()))
+        .flat_map(|address| {
+            [
+                UplinkElement::Closed(address, link.to_owned()),
+                UplinkElement::Address(address),
+            ]
+        })
         .chain(in_bridge)
         .chain(gateways.map(|gateway| UplinkElement::Hairpin(gateway.0.trunc())))
         .collect()
@@ -279,6 +316,12 @@ async fn edit_sets(
             .edit(&mut edit, elements)
             .await;
     }
+    UplinkSets::<Ipv4Addr>::new()
+        .edit_addresses(&mut edit, elements)
+        .await?;
+    UplinkSets::<Ipv6Addr>::new()
+        .edit_addresses(&mut edit, elements)
+        .await?;
     let mut names = Vec::new();
     for element in elements {
         if let UplinkElement::Port(name) = element {
@@ -291,7 +334,10 @@ async fn edit_sets(
 fn hairpins(elements: &BTreeSet<UplinkElement>) -> Vec<IpNet> {
     let subnets = elements.iter().filter_map(|element| match element {
         UplinkElement::Hairpin(subnet) => Some(*subnet),
-        UplinkElement::Port(_) | UplinkElement::Closed(..) | UplinkElement::Shared(..) => None,
+        UplinkElement::Port(_)
+        | UplinkElement::Address(_)
+        | UplinkElement::Closed(..)
+        | UplinkElement::Shared(..) => None,
     });
     subnets.collect()
 }
@@ -315,12 +361,17 @@ fn rules(table: &Table) -> Vec<Rule> {
         let of_neighbour = Rule::new()
             .if_in(output_interface(), &ports())
             .if_not_equal(operand::packet_type(), [libc::PACKET_HOST]);
-        return vec![of_neighbour.count().drop()];
+        return vec![
+            of_neighbour.count().drop(),
+            UplinkSets::<Ipv4Addr>::new().mark_for_other_container(),
+            UplinkSets::<Ipv6Addr>::new().mark_for_other_container(),
+        ];
     }
     let permitted = [
         Rule::new().if_reply(true),
         Rule::new().if_destination_was_translated(),
         Rule::new().if_related(),
+        Rule::new().if_equal(operand::mark(), OF_OTHER_CONTAINER),
     ];
     [
         permitted.map(Rule::accept).to_vec(),
