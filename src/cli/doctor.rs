@@ -21,7 +21,7 @@ use weft_core::{
 };
 use weft_daemon::{
     config::{Config, HostDefaults, Layer, is_docker_expected},
-    default_source, last_error,
+    default_source, engine_cleanup, last_error,
 };
 use weft_dataplane::Kernel;
 use weft_store::FILE_NAME;
@@ -114,8 +114,29 @@ pub(super) async fn diagnose(
         }),
         _ => missing_daemon(&config.data_dir, client.socket()),
     });
+    if !has_daemon && host.is_root {
+        diagnosis.findings.extend(left_networks(&config).await);
+    }
     diagnosis.findings.sort();
     Ok(diagnosis)
+}
+
+/// Returns the problem of a host that is no member, and whose Docker engine still has networks of Weft.
+async fn left_networks(config: &Config) -> Option<Finding> {
+    let is_due = engine_cleanup::is_due(&config.data_dir);
+    let is_member = !is_due && config.data_dir.join(FILE_NAME).exists();
+    let sockets = config.docker.as_ref().filter(|_| !is_member)?;
+    let engine = engine::EngineConfig {
+        socket: sockets.engine.clone(),
+        driver: sockets.driver(),
+    };
+    let count = engine::count_networks(&engine, ENGINE_WITHIN).await;
+    count.map_or(is_due, |count| count > 0).then(|| {
+        let text = "this host is no member, but Docker still has networks of Weft; unless the service weft starts first, Docker waits 15 s for each at its start";
+        Check::Engine
+            .problem(text)
+            .fixed_by("weft debug dataplane --clean --docker-networks")
+    })
 }
 
 /// Returns the problem of a host that has been a member.

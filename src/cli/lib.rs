@@ -40,7 +40,10 @@ use std::{io, path::PathBuf, process::ExitCode};
 use clap::CommandFactory;
 use weft_api::client::Client;
 use weft_containers::podman_health as podman;
-use weft_daemon::config::{HostDefaults, Layer};
+use weft_daemon::{
+    config::{HostDefaults, Layer},
+    engine_cleanup,
+};
 use weft_dns as dns;
 use weft_lab::{chaos, conformance, local, sim};
 use weft_output as output;
@@ -79,6 +82,9 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     }
     if std::env::args_os().skip(1).eq([podman::ARGUMENT]) {
         return podman::follow().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if std::env::args_os().skip(1).eq([engine_cleanup::ARGUMENT]) {
+        return engine_cleanup::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if std::env::args_os().skip(1).eq([local::watchdog::ARGUMENT]) {
         return local::watchdog::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);

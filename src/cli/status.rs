@@ -19,7 +19,7 @@ use super::{
     daemon_process::DaemonProcess,
     encryption::show_encryption,
     error::CliError,
-    output::{Output, Tone},
+    output::{Output, Tone, print_notice},
 };
 
 /// Time limit for the answer of the leader.
@@ -62,11 +62,23 @@ pub(super) async fn leave(client: &Client, output: Output, force: bool) -> Resul
     let daemon = DaemonProcess::find(client).await;
     let status = client.status().await.ok();
     let left = client.leave(force).await?;
+    let keeps_networks = status.as_ref().is_some_and(|status| {
+        let is_stopped = status
+            .docker
+            .as_ref()
+            .is_some_and(|docker| docker.version.is_none());
+        is_stopped && !status.networks.is_empty()
+    });
     // No leader has recorded the leave of a node that was not registered.
     let is_unrecorded = status.is_some_and(|status| {
         !status.has_allocator() || (status.members.down > 0 && !left.name_in_use)
     });
     output.answer(&left, |left| show_left(left, is_unrecorded))?;
+    if keeps_networks && !output.is_json() {
+        print_notice(
+            "Docker does not run, so Weft removes its networks when it starts. If you disable the service weft before that, start Docker and run `weft debug dataplane --clean --docker-networks`.",
+        );
+    }
     if let Some(daemon) = daemon {
         daemon.until_ended().await?;
     }

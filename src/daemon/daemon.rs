@@ -54,6 +54,7 @@ use super::{
     control::{ControlServer, StartProgress},
     disk_space, drivers,
     duplicate_id::{self, PendingCheck},
+    engine_cleanup,
     entry_journal::EntryJournal,
     founding::{self, VOTERS},
     known_members, last_error,
@@ -213,8 +214,11 @@ impl Daemon {
             .err()
             .or_else(|| was_removed.then(known_members::removed))
         {
-            drivers::clear_if_removed(config, &error, listeners.docker).await;
+            drivers::clear_if_removed(config, &store, &error, listeners.docker).await;
             return Err(error);
+        }
+        if let Some(data) = store.directory() {
+            engine_cleanup::cancel(data);
         }
         let unchecked = PendingCheck::begin(&dialer, &advertised, store.directory(), is_settled);
         let boot_file = own_socket.or(store.directory().map(|_| store.path()));
@@ -824,7 +828,7 @@ impl Daemon {
     async fn leave_engine(&mut self) {
         if let Some((engine, stop_following)) = &self.engine {
             stop_following.cancel();
-            engine::withdraw(engine).await;
+            engine_cleanup::withdraw(engine, &self.store).await;
         }
     }
 }

@@ -32,7 +32,7 @@ use weft_store::Store;
 use weft_transport::{clock, host_address::source_towards};
 
 use super::address::Advertised;
-use super::{entry_journal::EntryJournal, listeners::PluginListener};
+use super::{engine_cleanup, entry_journal::EntryJournal, listeners::PluginListener};
 use crate::{
     DaemonError,
     config::{Config, DataplaneMode, DockerSockets, HostDefaults, is_docker_expected},
@@ -117,6 +117,7 @@ async fn kernel(config: &Config) -> Result<Result<Kernel, Vec<String>>, DaemonEr
 /// cluster.
 pub(super) async fn clear_if_removed(
     config: &Config,
+    store: &Store,
     refused: &DaemonError,
     docker: Option<PluginListener>,
 ) {
@@ -130,7 +131,7 @@ pub(super) async fn clear_if_removed(
         engine,
     }) = docker
     {
-        while_serving_releases(unix_server, engine::withdraw(&engine)).await;
+        while_serving_releases(unix_server, engine_cleanup::withdraw(&engine, store)).await;
     }
     if config.dataplane == Some(DataplaneMode::None) {
         return;
@@ -158,7 +159,9 @@ pub async fn remove_engine_networks(config: &Config, keeps_used: bool) -> Result
     } = PluginListener::open(sockets).await?;
     let removed =
         while_serving_releases(unix_server, engine::try_withdraw(&engine, keeps_used)).await;
-    Ok(removed.map_err(anyhow::Error::from)?)
+    removed.map_err(anyhow::Error::from)?;
+    engine_cleanup::cancel(&config.data_dir);
+    Ok(())
 }
 
 /// The engine calls the plugin for each network and endpoint that it removes.

@@ -16,6 +16,8 @@ mod duplicate_id;
 mod early_plugin;
 #[doc(hidden)]
 pub mod embedded;
+#[doc(hidden)]
+pub mod engine_cleanup;
 mod entry_journal;
 mod error;
 #[doc(hidden)]

@@ -1,12 +1,16 @@
 //! Sockets of the servers: control API, metrics, Docker plugin and DNS.
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::{
+    net::{Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
+use tokio::time::{Instant, sleep};
 use weft_api::http::{
     SocketPolicy, TcpServer, UnixServer,
     types::{Code, Failure},
 };
-use weft_containers::docker::engine;
+use weft_containers::docker::{engine, plugin::request_handover};
 use weft_core::{
     model::PortProtocol::{Tcp, Udp},
     services::ports::{PortPolicy, PortRanges},
@@ -19,6 +23,10 @@ use crate::{
     control::ControlServer,
 };
 
+/// How long another process may take to close the plugin socket, and the pause between two checks.
+const HANDOVER_MAX: Duration = Duration::from_secs(5);
+const HANDOVER_CHECK_EVERY: Duration = Duration::from_millis(20);
+
 /// The listening plugin socket, and the engine that uses it.
 pub(super) struct PluginListener {
     pub(super) unix_server: UnixServer,
@@ -26,11 +34,21 @@ pub(super) struct PluginListener {
 }
 
 impl PluginListener {
+    /// Takes the socket from the [process of a former member](crate::engine_cleanup), if that has it.
     pub(super) async fn open(
         docker: &DockerSockets,
     ) -> Result<Self, weft_api::http::UnixServerError> {
+        let open = || UnixServer::open_for(SocketPolicy::DOCKER, &docker.plugin);
+        let mut opened = open().await;
+        if opened.is_err() && request_handover(&docker.plugin).await {
+            let begun = Instant::now();
+            while opened.is_err() && begun.elapsed() < HANDOVER_MAX {
+                sleep(HANDOVER_CHECK_EVERY).await;
+                opened = open().await;
+            }
+        }
         Ok(Self {
-            unix_server: UnixServer::open_for(SocketPolicy::DOCKER, &docker.plugin).await?,
+            unix_server: opened?,
             engine: engine::EngineConfig {
                 socket: docker.engine.clone(),
                 driver: docker.driver(),

@@ -23,6 +23,7 @@ use weft_api::{
 use weft_daemon::{
     self as daemon, ExitReason, SecretStart, StartProgress, StartedNode,
     config::{Config, DataplaneMode, DockerMode, HostDefaults},
+    engine_cleanup,
 };
 
 use self::{notify::SystemdNotifier, watchdog::Watchdog};
@@ -38,6 +39,17 @@ use super::{
 const FINISH_START_WITHIN: Duration = Duration::from_secs(5);
 
 const HAS_LEFT: &str = "the daemon stays stopped, because this node has left its cluster";
+
+/// Starts the [removal of Docker's networks](engine_cleanup) if it is due when the daemon ends, for whatever reason.
+struct EngineCleanup<'a>(&'a Config);
+
+impl Drop for EngineCleanup<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = engine_cleanup::start_if_due(self.0) {
+            tracing::warn!(%error, "Weft's networks remain in the Docker engine: remove them with `weft debug dataplane --clean --docker-networks`");
+        }
+    }
+}
 
 pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
     let (file, host) = (args.place.config.clone(), HostDefaults::here());
@@ -66,6 +78,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
         check_token_file(path)?;
     }
     let log = log::start(&config)?;
+    let _cleanup = EngineCleanup(&config);
     daemon::record_panics();
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -59,8 +59,6 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
-#[doc(hidden)]
-pub use self::withdraw::{WithdrawError, try_withdraw};
 use self::{
     access::EngineAccess, addresses::ContainerAddresses, container_list::ContainerLister,
     follow::EngineFollower, new_endpoints::NewEndpoints, process::EngineProcess,
@@ -69,6 +67,11 @@ pub(super) use self::{
     bridge_pools::overlap, container_files::ContainerFiles, failed_starts::ADDRESS_WAIT,
     gateway_bridge::lacks_gateway_bridge, requests::FollowerRequest, starting::StartingContainer,
     uplinks::prepare_gateway,
+};
+#[doc(hidden)]
+pub use self::{
+    ownership::COPIES_RECORD,
+    withdraw::{WithdrawError, count_networks, try_withdraw, until_withdrawn, withdraw_now},
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use weft_controller::{Controller, ControllerError, EngineView};

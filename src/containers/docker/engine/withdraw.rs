@@ -7,9 +7,10 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::timeout;
 use weft_plugin::{Client, PluginAddress};
+use weft_transport::Backoff;
 
 use super::{
-    CALL_MAX, EngineConfig, ReconcileError,
+    CALL_MAX, EngineConfig, RETRY, ReconcileError,
     engine_checks::EngineVersion,
     gateway_bridge::is_automatic,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
@@ -43,15 +44,49 @@ pub enum WithdrawError {
 
 /// Disconnects all containers from Weft's networks and removes these networks from the engine. The plugin socket must be served.
 pub async fn withdraw(config: &EngineConfig) {
+    withdraw_now(config).await;
+}
+
+/// As [`withdraw`]. Returns whether no network remains.
+#[doc(hidden)]
+pub async fn withdraw_now(config: &EngineConfig) -> bool {
     match timeout(WITHDRAW_MAX, try_withdraw(config, false)).await {
-        Ok(Ok(()) | Err(WithdrawError::NotRunning)) => {}
-        Ok(Err(error)) => tracing::warn!("{error}; remove them with docker network rm"),
+        Ok(Ok(())) => return true,
+        Ok(Err(WithdrawError::NotRunning)) => {}
+        Ok(Err(error)) => tracing::warn!("{error}"),
         Err(_late) => {
-            tracing::warn!(
-                "removing Weft's networks from the Docker engine takes too long: remove the remaining ones with docker network rm"
-            );
+            tracing::warn!("removing Weft's networks from the Docker engine takes too long")
         }
     }
+    false
+}
+
+/// As [`withdraw`], but waits for the engine, and retries until no network remains.
+#[doc(hidden)]
+pub async fn until_withdrawn(config: &EngineConfig) {
+    let process = EngineProcess::new(&config.socket);
+    let mut backoff = Backoff::new(RETRY);
+    loop {
+        process.until_accepting().await;
+        if try_withdraw(config, false).await.is_ok() {
+            return;
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Returns the number of Weft's networks in the engine; `None` if it does not answer within `limit`.
+#[doc(hidden)]
+pub async fn count_networks(config: &EngineConfig, limit: Duration) -> Option<usize> {
+    if !EngineProcess::new(&config.socket).is_accepting() {
+        return None;
+    }
+    let client = Client::new(PluginAddress::Unix(config.socket.clone()), limit);
+    let listed: Vec<EngineNetwork> = client.get("/networks").await.ok()?;
+    let ours = listed
+        .iter()
+        .filter(|network| network.driver == config.driver);
+    Some(ours.count())
 }
 
 /// As [`withdraw`], with its result and without a total time limit. With `keeps_used`, it removes only what a later start of the

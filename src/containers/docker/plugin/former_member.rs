@@ -1,14 +1,21 @@
 //! Plugin socket of a node that is no longer a member: the engine can only release its networks and addresses.
 
+use std::{path::Path, time::Duration};
+
 use axum::{Router, routing::post};
+use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;
 use weft_api::http::{self, UnixServer};
+use weft_plugin::{Client, PluginAddress};
 
 use super::{
     call::{Empty, PluginCallError, PluginResponse},
     capabilities,
 };
 
+/// Not a part of the engine's protocol.
+const HANDOVER_CALL: &str = "/Weft.HandOver";
+const HANDOVER_WITHIN: Duration = Duration::from_secs(2);
 /// Calls that release a resource.
 const RELEASE_CALLS: [&str; 6] = [
     "/NetworkDriver.Leave",
@@ -22,10 +29,32 @@ const RELEASE_CALLS: [&str; 6] = [
 /// Serves the plugin socket until `stop`, while the engine removes Weft's networks. The calls change no state, because the node has
 /// deleted it already.
 pub async fn serve_releases(server: UnixServer, stop: CancellationToken) {
+    http::serve_without_fallbacks(server, release_calls(), stop).await;
+}
+
+/// As [`serve_releases`], and also ends at [`request_handover`].
+#[doc(hidden)]
+pub async fn serve_until_handover(server: UnixServer, stop: CancellationToken) {
+    let requested = stop.clone();
+    let hand_over = move || {
+        requested.cancel();
+        std::future::ready(PluginResponse(Empty {}))
+    };
+    let calls = release_calls().route(HANDOVER_CALL, post(hand_over));
+    http::serve_without_fallbacks(server, calls, stop).await;
+}
+
+/// Asks the process of a former member to close its plugin socket. Returns `false` if another program has the socket.
+#[doc(hidden)]
+pub async fn request_handover(socket: &Path) -> bool {
+    let client = Client::new(PluginAddress::Unix(socket.to_owned()), HANDOVER_WITHIN);
+    client.post::<IgnoredAny>(HANDOVER_CALL, &()).await.is_ok()
+}
+
+fn release_calls() -> Router {
     let released = || post(async || PluginResponse(Empty {}));
     let calls = RELEASE_CALLS
         .into_iter()
         .fold(capabilities(), |calls, call| calls.route(call, released()));
-    let calls: Router = calls.fallback(async || PluginCallError::NoMember);
-    http::serve_without_fallbacks(server, calls, stop).await;
+    calls.fallback(async || PluginCallError::NoMember)
 }

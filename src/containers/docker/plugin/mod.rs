@@ -28,7 +28,10 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::former_member::serve_releases;
 #[doc(hidden)]
-pub use self::starting_node::serve_refusals;
+pub use self::{
+    former_member::{request_handover, serve_until_handover},
+    starting_node::serve_refusals,
+};
 use weft_api::http::{self, UnixServer};
 use weft_controller::Controller;
 
