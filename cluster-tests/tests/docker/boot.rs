@@ -227,7 +227,7 @@ async fn add_slow_runtime(host: &mut EngineHost) -> anyhow::Result<PathBuf> {
 }
 
 /// Starts hosts with the network `app`.
-async fn start_hosts(count: u8, options: &str) -> anyhow::Result<Engines> {
+pub(super) async fn start_hosts(count: u8, options: &str) -> anyhow::Result<Engines> {
     let mut engines = Engines::start(WEFT, count).await?;
     engines.start_weft().await?;
     let create = ["network", "create", "app"]

@@ -399,14 +399,15 @@ async fn down_and_up_need_no_leader(engines: &mut Engines) -> anyhow::Result<()>
     engines.host(0).until_up().await
 }
 
-async fn check_stays_removed(host: &EngineHost, name: &str) -> anyhow::Result<()> {
+pub(super) async fn check_stays_removed(host: &EngineHost, name: &str) -> anyhow::Result<()> {
     // Its copy proves that the daemon has compared the networks.
+    let witness = format!("witness{}", host.client().networks().await?.len());
     until("a network is created", async || {
-        host.weft(&["network", "create", "witness"]).await?.done()?;
+        host.weft(&["network", "create", &witness]).await?.done()?;
         Ok(Observation::Satisfied(()))
     })
     .await?;
-    until_driver(host, "witness", "weft").await?;
+    until_driver(host, &witness, "weft").await?;
 
     ensure!(
         docker(host, &format!("network inspect {name}"))
@@ -428,7 +429,7 @@ async fn check_subnet(host: &EngineHost, name: &str) -> anyhow::Result<()> {
 }
 
 /// Returns a Compose file with the service `app` in these networks.
-fn project(networks: &[&str]) -> Value {
+pub(super) fn project(networks: &[&str]) -> Value {
     let app = json!({"image": IMAGE, "command": "sleep 600", "stop_signal": "KILL", "networks": networks});
     let mut file = json!({"version": "2.4", "services": {"app": app}});
     for key in networks {

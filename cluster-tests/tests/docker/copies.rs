@@ -1,0 +1,259 @@
+//! A container gets the network that its file asks for, or the status says why not.
+//!
+//! The gate runs these tests with Compose 2.26, which uses an existing network as it is.
+
+use anyhow::{Context, bail, ensure};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
+use serde_json::json;
+use weft::core::policy::NetworkPolicy;
+
+use super::{
+    WEFT,
+    boot::{start_hosts, until_running},
+    created::docker,
+    drop_in::start,
+    instructions::until_status,
+    projects::{check_stays_removed, project},
+    run_in, step, until_driver,
+};
+
+const OWN_GATEWAY: &str = "network create -o com.docker.network.bridge.name=docker_gwbridge
+    -o com.docker.network.bridge.host_binding_ipv4=127.0.0.1 docker_gwbridge";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn name_of_a_bridge_stays_with_the_bridge() -> anyhow::Result<()> {
+    let mut engines = Engines::start(WEFT, 2).await?;
+    engines.start_weft().await?;
+
+    step(project_on_a_bridge_stays_there(&mut engines)).await?;
+    step(container_of_a_pruned_bridge_is_not_connected(
+        &engines.hosts()[0],
+    ))
+    .await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn definition_is_in_effect_or_reported() -> anyhow::Result<()> {
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+
+    step(leftover_container_does_not_keep_a_network_open(host)).await?;
+    step(network_that_other_projects_need_is_named(host)).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and nft"]
+async fn private_port_stays_private_and_is_listed() -> anyhow::Result<()> {
+    let mut engines = start_hosts(1, "--option weft.policy=enforce").await?;
+    let host = engines.host(0);
+    docker(host, OWN_GATEWAY).await?;
+    start(
+        host,
+        "db",
+        "--network app --publish 5432:80 --restart always",
+    )
+    .await?;
+    let stop_and_prune = async |host: &EngineHost| {
+        docker(host, "stop db").await?;
+        let pruned = docker(host, "network prune --force").await?;
+        ensure!(pruned.contains("docker_gwbridge"), "{pruned}");
+        until_driver(host, "app", "weft").await
+    };
+    let ensure_private = async |host: &EngineHost| {
+        let ports = docker(host, "port db 80").await?;
+        ensure!(ports.trim() == "127.0.0.1:5432", "{ports}");
+        Ok(())
+    };
+
+    stop_and_prune(host).await?;
+    until("the container starts", async || {
+        docker(host, "start db").await.map(Observation::Satisfied)
+    })
+    .await?;
+
+    ensure_private(host).await?;
+    until("the policy lists the port", async || {
+        let listed = host.weft(&["policy", "ls", "app"]).await?.stdout;
+        let mut rows = listed.lines();
+        let is_listed = rows.any(|row| row.contains("80/tcp") && row.contains("(published)"));
+        Ok(Observation::when(is_listed, || listed.clone()))
+    })
+    .await?;
+
+    // The engine starts the container before it opens its API.
+    stop_and_prune(host).await?;
+    host.stop_engine()?;
+    host.start_engine()?;
+
+    until_running(host, &["db"]).await?;
+    ensure_private(host).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn former_member_removes_its_networks_when_the_engine_starts() -> anyhow::Result<()> {
+    let mut engines = start_hosts(3, "").await?;
+    let until_withdrawn = async |host: &mut EngineHost| {
+        host.start_engine()?;
+        until("the engine has no network of Weft", async || {
+            let left = docker(host, "network ls --quiet --filter driver=weft").await?;
+            Ok(Observation::when(left.is_empty(), || left))
+        })
+        .await?;
+        let log = std::fs::read_to_string(host.directory().join("engine.log"))?;
+        ensure!(!log.contains("Unable to locate plugin"), "{log}");
+        Ok(())
+    };
+
+    engines.host(1).stop_engine()?;
+    let host = engines.host(1);
+    let left = until("the host has left", async || {
+        let docker = host.client().status().await?.docker;
+        ensure!(docker.is_some_and(|docker| docker.version.is_none()));
+        let left = host.weft(&["leave"]).await?;
+        left.done()?;
+        Ok(Observation::Satisfied(left))
+    })
+    .await?;
+    host.until_weft_ended().await?;
+
+    ensure!(left.stderr.contains("--docker-networks"), "{left:?}");
+    until_withdrawn(host).await?;
+
+    engines.reboot(2).await?;
+    let (first, name) = (&engines.hosts()[0], engines.hosts()[2].name());
+    until("the host is removed", async || {
+        let removed = first.client().member_remove(name, true).await?;
+        Ok(Observation::Satisfied(removed))
+    })
+    .await?;
+    let host = engines.host(2);
+    // The second daemon takes the plugin socket from the process of the first.
+    for _ in 0..2 {
+        host.start_weft(&[])?;
+        ensure!(!host.until_weft_ended().await?);
+    }
+
+    ensure!(
+        !host.logged().contains("already serves"),
+        "{}",
+        host.logged()
+    );
+    until_withdrawn(host).await?;
+    engines.end()
+}
+
+async fn project_on_a_bridge_stays_there(engines: &mut Engines) -> anyhow::Result<()> {
+    let [one, two] = engines.hosts() else {
+        bail!("expected two hosts")
+    };
+    let real = project(&["default"]);
+    let mut test = real.clone();
+    test["networks"] = json!({"default": {}});
+    let test = test.to_string();
+    two.compose("shop", &test, "up --detach").await?;
+    one.compose("shop", &real.to_string(), "up --detach")
+        .await?;
+    until("the other node names the clash", async || {
+        let all = one.weft(&["status", "--all"]).await?.stdout;
+        let is_named = all.contains("network shop_default: the engine has another network");
+        Ok(Observation::when(is_named, || all))
+    })
+    .await?;
+
+    let two = engines.host(1);
+    two.kill_weft()?;
+    two.compose("shop", &test, "down").await?;
+    two.start_weft(&[])?;
+    two.until_up().await?;
+
+    check_stays_removed(two, "shop_default").await?;
+    until_status(two, "the Compose project shop had another network").await?;
+    two.compose("shop", &test, "up --detach").await?;
+    until_driver(two, "shop_default", "bridge").await?;
+
+    two.compose("shop", &test, "down").await?;
+    two.compose("shop", &real.to_string(), "up --detach")
+        .await?;
+    until_driver(two, "shop_default", "weft").await?;
+    until_running(two, &["shop_app_1"]).await
+}
+
+async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> anyhow::Result<()> {
+    docker(host, "network create mine").await?;
+    start(host, "own", "--network mine").await?;
+    host.weft(&["network", "create", "mine"]).await?.done()?;
+    docker(host, "stop own").await?;
+
+    docker(host, "network prune --force").await?;
+
+    check_stays_removed(host, "mine").await?;
+    run_remedy(host, "network mine is missing").await?;
+    run_in(host, "mine", "true").await?;
+    until_status(host, "the stopped container own cannot start").await?;
+    ensure!(docker(host, "start own").await.is_err());
+    run_remedy(host, "the stopped container own").await?;
+    docker(host, "start own").await.map(drop)
+}
+
+async fn leftover_container_does_not_keep_a_network_open(host: &EngineHost) -> anyhow::Result<()> {
+    let mut file = project(&["default"]);
+    file["services"]["migrate"] = json!({"image": IMAGE, "command": "true", "profiles": ["tools"]});
+    host.compose("shop", &file.to_string(), "--profile tools up --detach")
+        .await?;
+    until_running(host, &["shop_app_1"]).await?;
+
+    file["networks"]["default"]["driver_opts"] = json!({"weft.policy": "enforce"});
+    host.compose("shop", &file.to_string(), "down").await?;
+
+    check_stays_removed(host, "shop_default").await?;
+    host.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+    let network = host.client().network("shop_default").await?.network;
+    ensure!(NetworkPolicy::of(&network).is_enforced(), "{network:?}");
+    host.compose("shop", &file.to_string(), "down").await
+}
+
+async fn network_that_other_projects_need_is_named(host: &EngineHost) -> anyhow::Result<()> {
+    let proxy = project(&["default"]).to_string();
+    let mut blog = project(&["default"]);
+    blog["networks"]["default"] = json!({"name": "proxy_default", "external": true});
+    let blog = blog.to_string();
+    host.compose("proxy", &proxy, "up --detach").await?;
+    for command in ["up --detach", "stop"] {
+        host.compose("blog", &blog, command).await?;
+    }
+
+    host.compose("proxy", &proxy, "down").await?;
+    until_driver(host, "proxy_default", "weft").await?;
+    host.compose("proxy", &proxy, "up --detach").await?;
+
+    let labels = docker(host, "network inspect --format {{.Labels}} proxy_default").await?;
+    // Newer versions of Compose replace a network that differs from their file.
+    if !labels.contains("config-hash") {
+        until_status(host, "changes of network proxy_default in the Compose file").await?;
+    }
+
+    host.compose("blog", &blog, "down").await?;
+    host.compose("proxy", &proxy, "down").await?;
+
+    run_remedy(host, "network proxy_default is missing").await?;
+    host.compose("blog", &blog, "up --detach").await
+}
+
+/// Runs the last command in the line of the status that has this text.
+async fn run_remedy(host: &EngineHost, text: &str) -> anyhow::Result<()> {
+    until_status(host, text).await?;
+    let warnings = host.client().status().await?.warnings;
+    let warning = warnings.iter().find(|warning| warning.contains(text));
+    let command = warning.and_then(|warning| warning.rsplit('`').nth(1));
+    let engine = host.engine_socket();
+    host.shell(command.context("no remedy")?, &[("DOCKER_HOST", &engine)])
+        .await
+        .map(drop)
+}
