@@ -1,4 +1,6 @@
 //! What happens to a project after its first start, in an order from a seed.
+//!
+//! A third host runs a *neighbour*: a project without Weft that has the same names. Weft must have no effect on it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,6 +25,8 @@ use crate::created::docker;
 
 /// Time by which a late daemon follows its engine.
 const LATE_BY: Duration = Duration::from_secs(4);
+/// The host of the neighbour.
+const NEIGHBOUR: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct ProjectLife(Vec<LifeEvent>);
@@ -43,7 +47,7 @@ enum LifeEvent {
     BootWithoutDaemon,
 }
 
-/// The names of the running containers after each event.
+/// The names of the running containers after each event, and the neighbour's networks with their drivers.
 pub(super) type LifeHistory = Vec<BTreeSet<String>>;
 
 /// One run of a life.
@@ -55,7 +59,7 @@ pub(super) struct LifeRun<'a> {
 }
 
 impl ProjectLife {
-    /// Also gives the services restart policies, and removes the sidecars: on a bridge, a race decides whether they start at a boot.
+    /// Also adds a job, gives the services restart policies, and removes the sidecars: on a bridge, a race decides whether they start at a boot.
     pub(super) fn generate(seed: u64, project: &mut Project) -> Self {
         let random = &mut StdRng::seed_from_u64(!seed);
         project
@@ -66,6 +70,7 @@ impl ProjectLife {
                 .choose(random)
                 .copied();
         }
+        project.has_job = true;
         let names: Vec<String> = project.containers().map(|(name, _)| name).collect();
         let mut any = || names[random.random_range(0..names.len())].clone();
         let mut events = vec![
@@ -93,6 +98,9 @@ impl LifeRun<'_> {
         life: &ProjectLife,
         expected: &LifeHistory,
     ) -> anyhow::Result<LifeHistory> {
+        if !life.0.is_empty() {
+            self.compose_neighbour("up --detach").await?;
+        }
         self.up(0).await?;
         let mut history = LifeHistory::new();
         for (number, event) in life.0.iter().enumerate() {
@@ -100,7 +108,8 @@ impl LifeRun<'_> {
             self.apply(event, number + 1).await.context(what.clone())?;
             let wanted = expected.get(number);
             let running = until(&what, async || {
-                let running = self.names("running").await?;
+                let mut running = self.names("running").await?;
+                running.extend(self.neighbour_networks().await?);
                 Ok(if wanted.is_none_or(|wanted| *wanted == running) {
                     Observation::Satisfied(running)
                 } else {
@@ -110,7 +119,9 @@ impl LifeRun<'_> {
             history.push(running.await?);
         }
         if !life.0.is_empty() {
-            for name in self.names("exited").await? {
+            let exited = self.names("exited").await?;
+            let names = self.project.containers().map(|(name, _)| name);
+            for name in names.filter(|name| exited.contains(name)) {
                 docker(self.host_of(&name)?, &format!("start {name}")).await?;
             }
         }
@@ -123,8 +134,10 @@ impl LifeRun<'_> {
             LifeEvent::Change if matches!(self.runtime, Runtime::Docker(..28)) => {}
             LifeEvent::Change => self.up(revision).await?,
             LifeEvent::DownAndUp => {
+                self.compose_neighbour("down").await?;
                 self.compose("down").await?;
                 self.up(revision).await?;
+                self.compose_neighbour("up --detach").await?;
             }
             LifeEvent::Prune => self.prune().await?,
             LifeEvent::Crash(name) => crash(self.host_of(name)?, name).await?,
@@ -170,8 +183,11 @@ impl LifeRun<'_> {
         Ok(())
     }
 
-    /// Bridges are not pruned, because their containers would never start again.
+    /// Only the neighbour's bridges are pruned, because their containers never start again.
     async fn prune(&self) -> anyhow::Result<()> {
+        let neighbour = &self.engines.hosts()[NEIGHBOUR];
+        self.compose_neighbour("stop").await?;
+        docker(neighbour, "network prune --force").await?;
         self.compose("stop").await?;
         for at in self.hosts() {
             docker(
@@ -188,7 +204,28 @@ impl LifeRun<'_> {
             })
             .await?;
         }
+        let start = format!("start {}_neighbour_1", self.project.name);
+        ensure!(
+            docker(neighbour, &start).await.is_err(),
+            "the neighbour has started without its bridges"
+        );
         Ok(())
+    }
+
+    async fn compose_neighbour(&self, command: &str) -> anyhow::Result<()> {
+        let file = self.project.neighbour_file();
+        self.engines.hosts()[NEIGHBOUR]
+            .compose(&self.project.name, &file, command)
+            .await
+    }
+
+    async fn neighbour_networks(&self) -> anyhow::Result<Vec<String>> {
+        let list = format!(
+            "network ls --filter name={}_ --format {{{{.Name}}}}:{{{{.Driver}}}}",
+            self.project.name
+        );
+        let listed = docker(&self.engines.hosts()[NEIGHBOUR], &list).await?;
+        Ok(listed.lines().map(str::to_owned).collect())
     }
 
     async fn boot(&mut self, is_daemon_absent: bool) -> anyhow::Result<()> {

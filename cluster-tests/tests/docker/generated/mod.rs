@@ -69,7 +69,7 @@ pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
         None if kind == RuntimeKind::Podman => PODMAN_SEEDS.to_vec(),
         None => GATE_SEEDS.to_vec(),
     };
-    let mut engines = Engines::start(WEFT, 2).await?;
+    let mut engines = Engines::start(WEFT, 2 + u8::from(has_life)).await?;
     let _dns = PublicDns::start(&engines).await?;
     PublicDns::add_ipv6_gateway(&engines).await?;
     let runtime = match kind {

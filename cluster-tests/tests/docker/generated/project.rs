@@ -10,6 +10,8 @@ use serde_json::{Map, Value, json};
 use cluster_tests::cluster::PublicDns;
 
 pub(super) const IMAGE: &str = "resolvers";
+/// A service that ends at once, and its profile. `down` leaves its container.
+pub(super) const JOB: &str = "migrate";
 /// The first id of the user namespaces.
 pub(super) const FIRST_ID: u32 = 200_000;
 /// The published port of the servers that bind an address of their container.
@@ -45,6 +47,8 @@ pub(super) struct Project {
     pub(super) name: String,
     pub(super) networks: Vec<ProjectNetwork>,
     pub(super) services: Vec<ProjectService>,
+    /// Whether each host also has the service [`JOB`].
+    pub(super) has_job: bool,
 }
 
 #[derive(Debug)]
@@ -108,6 +112,7 @@ impl Project {
             name: format!("p{seed}"),
             networks: Vec::new(),
             services: Vec::new(),
+            has_job: false,
         };
         let mut keys = NETWORKS;
         keys.shuffle(random);
@@ -265,9 +270,24 @@ impl Project {
             }
             (network.key.to_owned(), definition)
         });
-        let services: Map<String, Value> = services.collect();
+        let mut services: Map<String, Value> = services.collect();
         let networks: Map<String, Value> = networks.collect();
+        if self.has_job {
+            let keys = Vec::from_iter(networks.keys());
+            let job =
+                json!({"image": IMAGE, "command": "true", "profiles": [JOB], "networks": keys});
+            services.insert(JOB.to_owned(), job);
+        }
         json!({"version": "2.4", "services": services, "networks": networks}).to_string()
+    }
+
+    /// Returns the file of another project without Weft, whose networks have the same names.
+    pub(super) fn neighbour_file(&self) -> String {
+        let keys = Vec::from_iter(self.networks.iter().map(|network| network.key));
+        let networks = Map::from_iter(keys.iter().map(|key| ((*key).to_owned(), json!({}))));
+        let service = json!({"image": IMAGE, "command": "sleep 3600", "stop_signal": "KILL", "networks": keys});
+        json!({"version": "2.4", "services": {"neighbour": service}, "networks": networks})
+            .to_string()
     }
 
     fn compose_service(&self, service: &ProjectService, has_gateway_priority: bool) -> Value {

@@ -7,7 +7,7 @@ use cluster_tests::cluster::{EngineHost, Engines, PublicDns, inside};
 use serde_json::{Value, json};
 
 use super::project::{
-    BOUND_PORT, ContainerFirewall, FIRST_ID, IMAGE, Project, ProjectService, Variant,
+    BOUND_PORT, ContainerFirewall, FIRST_ID, IMAGE, JOB, Project, ProjectService, Variant,
 };
 use crate::{images, until_driver};
 
@@ -121,6 +121,10 @@ impl Runtime {
             // Otherwise Compose 5.5 connects its containers to a replaced network without their aliases.
             host.compose(&project.name, &file, "up --detach --force-recreate")
                 .await?;
+            if project.has_job && revision == 0 {
+                let job = format!("--profile {JOB} up --no-deps {JOB}");
+                host.compose(&project.name, &file, &job).await?;
+            }
             // Later, the second host creates its own copies.
             let shared = networks
                 .iter()
