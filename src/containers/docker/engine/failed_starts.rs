@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use serde::de::IgnoredAny;
@@ -19,6 +19,7 @@ use tokio::{
 use weft_controller::{Controller, Faults};
 use weft_core::model::printable;
 use weft_plugin::{CallError, Client};
+use weft_transport::clock::wall;
 
 use super::{
     ContainerFiles, ReconcileError,
@@ -78,7 +79,7 @@ impl Default for StartSignals {
             is_released: watch::Sender::default(),
             ignored: watch::Sender::default(),
             has_address_wait: watch::Sender::default(),
-            created: SystemTime::now(),
+            created: UNIX_EPOCH + Duration::from_millis(wall().0),
         }
     }
 }

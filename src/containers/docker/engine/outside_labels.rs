@@ -77,7 +77,10 @@ impl OutsideContainers {
         had_warning || is_outside
     }
 
-    pub(super) fn warnings(&self, known: &EngineInventory) -> impl Iterator<Item = String> {
+    pub(super) fn warnings<'a>(
+        &'a self,
+        known: &'a EngineInventory,
+    ) -> impl Iterator<Item = String> {
         self.reported(known).filter_map(|(_, container)| {
             Some(format!(
                 "the label {} of container {} has no effect, because the container is in no network of Weft: connect it to one, or remove the label",

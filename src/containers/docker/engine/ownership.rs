@@ -65,11 +65,11 @@ impl NetworkOwnership {
     /// Stores the changes, unless there are none.
     pub(super) async fn write(&self, controller: &Controller) -> Result<(), ReconcileError> {
         records::change(controller, |stored: &mut CopyIds| {
-            stored.clone_from(&self.copies)
+            stored.clone_from(&self.copies);
         })
         .await?;
         records::change(controller, |stored: &mut OtherNetworks| {
-            stored.clone_from(&self.others)
+            stored.clone_from(&self.others);
         })
         .await?;
         Ok(())

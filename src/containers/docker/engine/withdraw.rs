@@ -55,7 +55,7 @@ pub async fn withdraw_now(config: &EngineConfig) -> bool {
         Ok(Err(WithdrawError::NotRunning)) => {}
         Ok(Err(error)) => tracing::warn!("{error}"),
         Err(_late) => {
-            tracing::warn!("removing Weft's networks from the Docker engine takes too long")
+            tracing::warn!("removing Weft's networks from the Docker engine takes too long");
         }
     }
     false
