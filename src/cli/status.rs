@@ -67,7 +67,7 @@ pub(super) async fn leave(client: &Client, output: Output, force: bool) -> Resul
             .docker
             .as_ref()
             .is_some_and(|docker| docker.version.is_none());
-        is_stopped && !status.networks.is_empty()
+        is_stopped && status.networks.ready > 0
     });
     // No leader has recorded the leave of a node that was not registered.
     let is_unrecorded = status.is_some_and(|status| {
