@@ -1,7 +1,7 @@
 //! Starts the containers that the engine could not start because of Weft. The engine tries only once, whatever the restart policy is.
 //!
-//! The engine's own record decides, so this also finds a container that failed while no daemon ran, and respects a user's stop from
-//! that time. A start by a user is repeated only if it has failed because a fixed address was not free yet.
+//! The engine's own record decides, so this also finds a container that failed while no daemon ran. A start after a user's stop is
+//! repeated only if it has failed because a fixed address was not free yet.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +28,8 @@ use super::{
     listing::{EngineContainer, EngineEvent},
     ownership::NetworkOwnership,
     process::EngineProcess,
+    records,
+    user_stops::UserStops,
 };
 
 /// First and longest pause between two searches, each with one attempt for each container.
@@ -273,15 +275,12 @@ impl FailedStarts {
         if listed.is_in_state("created") {
             return Ok(false);
         }
-        let files = ContainerFiles::new(&self.controller).await?;
-        let file = files.read(&listed.id).await;
-        if file.is_some_and(|file| file.has_been_manually_stopped) {
-            let times = container.finished_at().zip(self.process.started_at());
-            let is_stopped_since_boot = times.is_some_and(|(stopped, boot)| stopped > boot);
-            if !container.restarts_always() || is_stopped_since_boot {
-                return Ok(false);
-            }
+        let stops: UserStops = records::read(&self.controller).await?;
+        let engine_start = self.process.started_at();
+        if engine_start.is_some_and(|start| stops.contains(&listed.id, container, start)) {
+            return Ok(false);
         }
+        let files = ContainerFiles::new(&self.controller).await?;
         let failed_at = files.written_at(&listed.id).await;
         if has_error(container, ADDRESS_IN_USE) && failed_at.is_some_and(|at| at < signals.created)
         {

@@ -21,6 +21,7 @@ use super::{
     reconcile::NetworkReconciler,
     report::EngineReport,
     requests::{FollowerRequest, FollowerRequests},
+    user_stops::UserStops,
 };
 
 /// Events of containers and networks.
@@ -231,9 +232,25 @@ impl EngineFollower {
         }
     }
 
+    async fn record_stop(&self, event: &EngineEvent) -> Result<(), ReconcileError> {
+        let (controller, id) = (&self.engine.controller, &event.actor.id);
+        if event.kind == "container" && event.action == "destroy" {
+            UserStops::forget(controller, id).await?;
+        } else if event.action == "stop"
+            && self.naming.is_restarted_in_weft(id)
+            && let Some(engine_start) = self.process.started_at()
+        {
+            UserStops::record(controller, event, engine_start).await?;
+        }
+        Ok(())
+    }
+
     /// Returns what to reconcile after an event.
     async fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
         self.start_signals.handle_event(&event);
+        if let Err(error) = self.record_stop(&event).await {
+            tracing::warn!(%error, "cannot store which containers a user has stopped");
+        }
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
                 self.engine.controller.networks.notify_routes_changed();

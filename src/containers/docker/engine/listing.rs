@@ -235,9 +235,6 @@ pub(super) struct EngineContainer {
     state: ContainerState,
     #[serde(default, deserialize_with = "null_as_default")]
     mounts: Vec<ContainerMount>,
-    /// Whether a user has stopped it since its last start. Only the container's file has it.
-    #[serde(default)]
-    pub(super) has_been_manually_stopped: bool,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -552,11 +549,6 @@ impl EngineContainer {
         let parsed = OffsetDateTime::parse(&self.state.finished_at, &Rfc3339).ok()?;
         let seconds = u64::try_from(parsed.unix_timestamp()).ok()?;
         SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, parsed.nanosecond()))
-    }
-
-    /// Returns whether the engine starts it at each of its own starts, even after a user's stop.
-    pub(super) fn restarts_always(&self) -> bool {
-        self.host_config.restart_policy.name == "always"
     }
 
     /// Returns whether it has a restart policy.

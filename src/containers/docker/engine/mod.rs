@@ -53,6 +53,7 @@ mod starting;
 mod stopped_containers;
 mod unused_addresses;
 mod uplinks;
+mod user_stops;
 mod withdraw;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};

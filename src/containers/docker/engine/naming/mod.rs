@@ -18,7 +18,7 @@ use super::{
     engine_checks::EngineVersion,
     events::{ContainerEndpoints, Place},
     follow::ReconcileScope,
-    listing::{EngineNetwork, ListedEndpoint},
+    listing::{EngineContainer, EngineNetwork, ListedEndpoint},
     names::{ContainerCache, OldNames, UNCONNECTED_PREFIX},
     network_lists::NetworkLists,
     new_endpoints::NewEndpoints,
@@ -90,6 +90,13 @@ impl ContainerNaming {
             scope = self.known.containers.inspected(&self.engine.client) => scope,
             container = self.old_names.expired() => ReconcileScope::Container(container),
         }
+    }
+
+    /// Returns whether a container has a restart policy, and has run in a network of Weft.
+    pub(super) fn is_restarted_in_weft(&self, id: &str) -> bool {
+        let containers = &self.known.containers;
+        containers.get(id).is_some_and(EngineContainer::restarts)
+            && !containers.endpoints(id).is_empty()
     }
 
     /// Gives a container its uplink for IPv6 before its start.
