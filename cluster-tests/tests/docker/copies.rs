@@ -203,7 +203,8 @@ async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> any
 
 async fn leftover_container_does_not_keep_a_network_open(host: &EngineHost) -> anyhow::Result<()> {
     let mut file = project(&["default"]);
-    file["services"]["migrate"] = json!({"image": IMAGE, "command": "true", "profiles": ["tools"]});
+    file["services"]["migrate"] =
+        json!({"image": IMAGE, "command": "sleep 0", "profiles": ["tools"]});
     host.compose("shop", &file.to_string(), "--profile tools up --detach")
         .await?;
     until_running(host, &["shop_app_1"]).await?;

@@ -87,7 +87,7 @@ async fn rule_of_an_ended_container_does_not_hit_its_successor() -> anyhow::Resu
     })
     .await?;
 
-    host.kill_weft()?;
+    host.stop_weft()?;
     let away = host.refuse_engine()?;
     docker(host, "rm --force db").await?;
     let server = format!("run --detach --name fresh --stop-signal KILL {IMAGE} httpd -f -h /www");

@@ -275,7 +275,7 @@ impl Project {
         if self.has_job {
             let keys = Vec::from_iter(networks.keys());
             let job =
-                json!({"image": IMAGE, "command": "true", "profiles": [JOB], "networks": keys});
+                json!({"image": IMAGE, "command": "sleep 0", "profiles": [JOB], "networks": keys});
             services.insert(JOB.to_owned(), job);
         }
         json!({"version": "2.4", "services": services, "networks": networks}).to_string()
