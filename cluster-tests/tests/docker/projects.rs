@@ -1,5 +1,7 @@
 //! Compose projects with several networks, or on several hosts.
 
+use std::time::Duration;
+
 use anyhow::{Context, bail, ensure};
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use futures_util::future::try_join_all;
@@ -73,6 +75,45 @@ async fn project_starts_on_two_hosts_at_once_with_compose_5() -> anyhow::Result<
             docker(&hosts[0], &format!("exec {container} ping -c 1 {other}")).await?;
         }
     }
+    engines.end()
+}
+
+/// The calls of the test stand for a network that the engine is still creating.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn correction_of_a_pool_waits_for_the_new_network_that_has_its_subnet() -> anyhow::Result<()>
+{
+    /// Time after which Weft has corrected the pool of an unused network.
+    const CORRECTED_AFTER: Duration = Duration::from_secs(9);
+    let mut engines = Engines::start(WEFT, 1).await?;
+    engines.start_weft().await?;
+    let host = &engines.hosts()[0];
+    let plugin = host.plugin();
+    let offer: Value = plugin.call("IpamDriver.RequestPool", &json!({})).await?;
+    let purpose = json!({"RequestAddressType": "com.docker.network.gateway"});
+    let request = json!({"PoolID": offer["PoolID"], "Options": purpose});
+    plugin
+        .call::<Value>("IpamDriver.RequestAddress", &request)
+        .await?;
+    let subnet = offer["Pool"].as_str().context("no pool")?;
+
+    let create = ["network", "create", "app", "--subnet", subnet];
+    host.weft(&create).await?.done()?;
+    docker(host, "network create --driver weft --ipam-driver weft app").await?;
+    tokio::time::sleep(CORRECTED_AFTER).await;
+
+    let listed = docker(host, "network inspect app").await?;
+    ensure!(!listed.contains(subnet), "{listed}");
+    plugin
+        .call::<Value>("IpamDriver.ReleasePool", &request)
+        .await?;
+    until("the pool is corrected", async || {
+        let checked = check_subnet(host, "app").await;
+        Ok(Observation::when(checked.is_ok(), || {
+            format!("{checked:?}")
+        }))
+    })
+    .await?;
     engines.end()
 }
 

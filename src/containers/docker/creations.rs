@@ -200,6 +200,12 @@ impl Creations {
             .is_some_and(|offer| offer.is_automatic && !is_rejected && offer.is_taken())
     }
 
+    /// Returns whether a subnet of a network is [undecided](Self::is_undecided), so that its copy must wait.
+    pub(super) fn has_undecided_subnet(&self, record: &NetworkRecord) -> bool {
+        let mut subnets = record.subnets.iter();
+        subnets.any(|subnet| self.is_undecided(subnet.prefix))
+    }
+
     /// Returns the subnets of the copy that this node is creating.
     pub(super) fn copying(&self) -> Vec<Prefix> {
         self.lock().copying.clone()

@@ -200,7 +200,6 @@ impl NetworkCopies {
             }
         });
         let is_leased_elsewhere = users.leased_elsewhere.contains(&record.id);
-        let mut subnets = record.subnets.iter();
         CopyFacts {
             is_ready: is_usable(record) && state.setup == Setup::Ready,
             namesake: lists.named(name).map(namesake),
@@ -210,7 +209,7 @@ impl NetworkCopies {
             project: projects.facts(record, &users.containers, is_leased_elsewhere),
             may_be_created: (NetworkDefinition::of(record).is_some() && self.creations.is_busy())
                 || lists.may_be_replaced.contains(&record.id)
-                || subnets.any(|subnet| self.creations.is_undecided(subnet.prefix)),
+                || self.creations.has_undecided_subnet(record),
         }
     }
 

@@ -80,10 +80,11 @@ impl OtherPools {
                     "Docker shows another subnet for its network {} than the containers have, which does not affect them: use `weft network inspect {}`; Weft corrects it when this host has no container in it",
                     network.name, record.name
                 ));
-            } else if since.elapsed() < UNUSED_MIN || self.creations.is_busy() {
+            } else if since.elapsed() < UNUSED_MIN
+                || self.creations.is_busy()
+                || !self.correct_pool(network, record).await?
+            {
                 self.unused_since.insert(network.id.clone(), since);
-            } else {
-                self.correct_pool(network, record).await?;
             }
         }
         self.engine
@@ -109,11 +110,16 @@ impl OtherPools {
         Ok(pairs.collect())
     }
 
+    /// Returns `false` if that must wait.
     async fn correct_pool(
         &self,
         network: &EngineNetwork,
         record: &NetworkRecord,
-    ) -> Result<(), ReconcileError> {
+    ) -> Result<bool, ReconcileError> {
+        // A new network has that subnet as its pool. It would lose its offer to the copy, and be rejected.
+        if self.creations.has_undecided_subnet(record) {
+            return Ok(false);
+        }
         self.engine
             .client
             .delete(&format!("/networks/{}", network.id))
@@ -125,6 +131,7 @@ impl OtherPools {
                 definition_of(network),
                 network.internal,
             )
-            .await
+            .await?;
+        Ok(true)
     }
 }
