@@ -11,7 +11,7 @@ use std::{
 use tokio::time::Instant;
 use weft_core::model::NodeId;
 
-/// How long a member is down before it is removed, if the leader reaches most members, or the host of the only one that is down.
+/// How long a member is down before it is removed, if the leader reaches most members, or the host of that one.
 const REMOVED_AFTER: Duration = Duration::from_secs(30);
 /// The same if it reaches only a minority. Otherwise members whose hosts are gone could keep their addresses for ever.
 const REMOVED_BY_MINORITY_AFTER: Duration = Duration::from_mins(10);
@@ -46,7 +46,7 @@ impl DownTimes {
             (alive > down.len()).then(|| self.has_majority_since.unwrap_or(now));
         self.down_since.retain(|node, _| down.contains(node));
         // A firewall that rejects the leader's packets looks like closed ports at all members.
-        let doubtful_after = if down.len() == 1 {
+        let alone_after = if down.len() == 1 {
             REMOVED_AFTER
         } else {
             REMOVED_BY_MINORITY_AFTER
@@ -61,7 +61,7 @@ impl DownTimes {
                 || has_lasted(self.has_peer_since, REMOVED_BY_MINORITY_AFTER)
             {
                 overdue.ended.push(*node);
-            } else if since + doubtful_after <= now {
+            } else if has_lasted(self.has_peer_since, REMOVED_AFTER) || since + alone_after <= now {
                 overdue.doubtful.push(*node);
             }
         }
@@ -91,19 +91,17 @@ mod tests {
     }
 
     #[test]
-    fn closed_ports_of_several_members_count_only_after_ten_minutes() {
-        let doubtful = |down: u64, second: u64| {
+    fn closed_ports_of_all_members_count_only_after_ten_minutes() {
+        let doubtful = |alive: usize, down: u64, second: u64| {
             let (start, mut times) = (Instant::now(), DownTimes::default());
             let down = (1..=down).map(NodeId).collect();
-            times.update(start, 1, &down);
+            times.update(start, alive, &down);
             let later = start + Duration::from_secs(second);
-            times.update(later, 1, &down).doubtful.len()
+            times.update(later, alive, &down).doubtful.len()
         };
 
-        assert_eq!(
-            [doubtful(1, 30), doubtful(3, 599), doubtful(3, 600)],
-            [1, 0, 3]
-        );
+        assert_eq!([doubtful(1, 1, 30), doubtful(2, 3, 30)], [1, 3]);
+        assert_eq!([doubtful(1, 3, 599), doubtful(1, 3, 600)], [0, 3]);
     }
 
     /// Returns the number of ended members at each check, which has its second, and the numbers of live and down members.
