@@ -465,7 +465,8 @@ async fn new_node_gets_the_networks_after_the_secret_was_replaced() -> anyhow::R
 #[ignore = "slow; .ci/run runs it"]
 async fn registered_node_without_a_disk_is_removed_and_returns_with_a_new_id() -> anyhow::Result<()>
 {
-    let cluster = running(3, &[1, 2]).await?;
+    // The last node stays, because a leader that is alone removes no paused member.
+    let cluster = running(4, &[1, 2, 3]).await?;
     succeed(&cluster[0], START).await?;
     cluster.create_network(0, "app").await?;
     cluster.create_endpoint(1, "app", "web").await?;
@@ -498,7 +499,7 @@ async fn registered_node_without_a_disk_is_removed_and_returns_with_a_new_id() -
         cluster[at].signal(Signal::SIGCONT)?;
     }
 
-    until_entries(&cluster, 3).await?;
+    until_entries(&cluster, 4).await?;
     assert_ne!(cluster[1].id().await?, ids[0]);
     assert_eq!(cluster[2].id().await?, ids[1]);
     cluster.end().await
