@@ -1,4 +1,4 @@
-//! Gets a new certificate for a running node whose certificate has expired, for example during a long outage of the leader.
+//! Replaces the expired certificate of a running node, for example after a long outage of the leader.
 //!
 //! Members reject that certificate, so the node cannot renew it. It joins again with its token, as it does at a start, and keeps its
 //! id and its key.

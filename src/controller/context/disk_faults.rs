@@ -1,4 +1,4 @@
-//! Reports a disk whose writes fail, do not finish or get lost. A full disk has a field of its own in the status.
+//! Reports failed or stalled writes, and a deleted data file. A full disk has a field of its own in the status.
 
 use std::time::Duration;
 

@@ -281,7 +281,7 @@ impl Project {
         json!({"version": "2.4", "services": services, "networks": networks}).to_string()
     }
 
-    /// Returns the file of another project without Weft, whose networks have the same names.
+    /// Returns the file of a project without Weft that uses the same network names.
     pub(super) fn neighbour_file(&self) -> String {
         let keys = Vec::from_iter(self.networks.iter().map(|network| network.key));
         let networks = Map::from_iter(keys.iter().map(|key| ((*key).to_owned(), json!({}))));

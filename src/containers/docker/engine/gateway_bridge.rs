@@ -122,7 +122,7 @@ impl GatewayBridge {
 }
 
 impl OperatorBridge {
-    /// Returns `None` if this daemon does not see the bridge, and so could not tell when it is missing.
+    /// Returns `None` if this daemon does not see the bridge, because it could not detect its removal.
     fn of(network: &EngineNetwork, document: &Value) -> Option<Self> {
         let request = json!({
             "Name": GATEWAY_BRIDGE,

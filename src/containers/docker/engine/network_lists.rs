@@ -17,7 +17,7 @@ pub(super) struct NetworkLists {
     /// The network of Weft for each listed network that has one.
     pub(super) ours: BTreeMap<String, NetworkId>,
     pub(super) ownership: NetworkOwnership,
-    /// The networks of Weft whose copy Compose may be about to create.
+    /// The networks with a removed copy that Compose may replace soon.
     pub(super) may_be_replaced: BTreeSet<NetworkId>,
 }
 

@@ -33,7 +33,7 @@ impl NetworkRemovals {
         self.0.extend(copied.map(|network| (*network, None)));
     }
 
-    /// Returns the networks whose copy Compose may be about to create.
+    /// Returns the networks with a removed copy that Compose may replace soon.
     pub(super) fn may_be_replaced(&self) -> BTreeSet<NetworkId> {
         self.0.keys().copied().collect()
     }

@@ -38,7 +38,7 @@ pub(super) struct StoppedContainers {
     start_signals: StartSignals,
     /// Networks of the engine to which all stopped containers of their name refer.
     reconnected: BTreeSet<String>,
-    /// The warning about each of them whose name stopped containers know as that of another network.
+    /// A warning for each copy that has the name of a stopped container's former network.
     warnings: BTreeMap<String, String>,
 }
 

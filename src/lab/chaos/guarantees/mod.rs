@@ -70,7 +70,7 @@ pub(super) struct JudgedCases {
     pub(super) demands: u64,
     /// Those of the demands that the faults made impossible.
     pub(super) impossible_demands: u64,
-    /// Reads of a node whose status had no problem.
+    /// Reads of healthy nodes.
     pub(super) healthy_reads: u64,
     /// Entries that had to vanish or to stay.
     pub(super) expiring_entries: u64,
