@@ -126,7 +126,8 @@ async fn former_member_removes_its_networks_when_the_engine_starts() -> anyhow::
     until_withdrawn(host).await?;
 
     engines.reboot(2).await?;
-    let (first, name) = (&engines.hosts()[0], engines.hosts()[2].name());
+    let first = &engines.hosts()[0];
+    let name = engines.hosts()[2].name();
     until("the host is removed", async || {
         let removed = first.client().member_remove(name, true).await?;
         Ok(Observation::Satisfied(removed))

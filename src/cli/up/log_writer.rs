@@ -45,7 +45,8 @@ impl LogWriter {
         let (queue, requests) = sync_channel(LINES_MAX);
         let dropped = Arc::<AtomicU64>::default();
         let is_stuck = Arc::<AtomicBool>::default();
-        let (counted, stuck) = (dropped.clone(), is_stuck.clone());
+        let counted = dropped.clone();
+        let stuck = is_stuck.clone();
         let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
         thread.spawn(move || write_lines(requests, &counted, &stuck))?;
         let prefix = is_journal.then_some("");

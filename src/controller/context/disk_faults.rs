@@ -48,7 +48,8 @@ impl DiskFaults {
 
     /// Returns the problem and its remedy.
     async fn find(&self) -> Option<(String, &'static str)> {
-        let (store, file) = (&self.store, self.store.path().display());
+        let store = &self.store;
+        let file = self.store.path().display();
         let running = store.running_write();
         if running.is_some_and(|running| running >= STALLED_AFTER) {
             let message = format!(

@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn closed_ports_of_all_members_count_only_after_ten_minutes() {
         let doubtful = |alive: usize, down: u64, second: u64| {
-            let (start, mut times) = (Instant::now(), DownTimes::default());
+            let start = Instant::now();
+            let mut times = DownTimes::default();
             let down = (1..=down).map(NodeId).collect();
             times.update(start, alive, &down);
             let later = start + Duration::from_secs(second);
@@ -106,7 +107,8 @@ mod tests {
 
     /// Returns the number of ended members at each check, which has its second, and the numbers of live and down members.
     fn ended(checks: &[(u64, usize, u64)]) -> Vec<usize> {
-        let (start, mut times) = (Instant::now(), DownTimes::default());
+        let start = Instant::now();
+        let mut times = DownTimes::default();
         let ended = checks.iter().map(|&(second, alive, down)| {
             let now = start + Duration::from_secs(second);
             let down = (1..=down).map(NodeId).collect();

@@ -14,7 +14,9 @@ use crate::{WEFT, tables::succeed};
 
 #[tokio::test]
 async fn node_replaces_its_predecessor_after_the_loss_of_its_directory() -> anyhow::Result<()> {
-    let (first, lost, new) = (tempdir()?, tempdir()?, tempdir()?);
+    let first = tempdir()?;
+    let lost = tempdir()?;
+    let new = tempdir()?;
     let founder = local().data_dir(first.path()).start().await?;
     let replica = async || anyhow::Ok(joining(&founder).await?.name("replica"));
     drop(replica().await?.data_dir(lost.path()).start().await?);
@@ -60,7 +62,8 @@ async fn watches_report_no_false_removal_when_their_node_joins_again() -> anyhow
         .start()
         .await?;
     succeed(&cluster[1], "table put _cluster t before v --wait").await?;
-    let (mut changes, mut members) = (node.table("t")?.watch(), node.watch_members());
+    let mut changes = node.table("t")?.watch();
+    let mut members = node.watch_members();
     while next(&mut changes).await? != Change::Synced {}
     let former = node.id();
 

@@ -116,7 +116,8 @@ impl NetworkCopies {
         lists: &NetworkLists,
         warnings: &mut Vec<String>,
     ) -> Result<bool, ReconcileError> {
-        let (controller, driver) = (&self.engine.controller, &self.engine.driver);
+        let controller = &self.engine.controller;
+        let driver = &self.engine.driver;
         let is_missing = |record: &&NetworkRecord| {
             is_usable(record) && lists.named(record.name.as_str()).is_none()
         };
@@ -224,7 +225,8 @@ impl NetworkCopies {
                 .await?;
         }
         let definition = NetworkDefinition::of(record).unwrap_or_else(|| plain_definition(record));
-        let (name, internal) = (record.name.as_str(), is_internal(&record.options));
+        let name = record.name.as_str();
+        let internal = is_internal(&record.options);
         self.creator
             .create_copy(record, name, definition, internal)
             .await

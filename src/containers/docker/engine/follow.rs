@@ -92,8 +92,10 @@ impl EngineFollower {
     }
 
     async fn follow_one_run(&mut self) -> Result<(), ReconcileError> {
-        let (engine, process) = (self.engine.clone(), self.process.clone());
-        let (client, controller) = (&engine.client, &engine.controller);
+        let engine = self.engine.clone();
+        let process = self.process.clone();
+        let client = &engine.client;
+        let controller = &engine.controller;
         let version = self.naming.until_api_opens().await?;
         if version.is_podman() {
             return Err(ReconcileError::Podman);
@@ -233,7 +235,8 @@ impl EngineFollower {
     }
 
     async fn record_stop(&self, event: &EngineEvent) -> Result<(), ReconcileError> {
-        let (controller, id) = (&self.engine.controller, &event.actor.id);
+        let controller = &self.engine.controller;
+        let id = &event.actor.id;
         if event.kind == "container" && event.action == "destroy" {
             UserStops::forget(controller, id).await?;
         } else if event.action == "stop"

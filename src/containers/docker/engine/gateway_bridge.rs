@@ -97,7 +97,8 @@ impl GatewayBridge {
 
     /// Creates the operator's bridge if it is missing. It gets another subnet if its own is in use.
     pub(super) async fn restore(&self, lists: &NetworkLists) -> Result<(), ReconcileError> {
-        let (client, controller) = (&self.engine.client, &self.engine.controller);
+        let client = &self.engine.client;
+        let controller = &self.engine.controller;
         let StoredGateway(stored) = records::read(controller).await?;
         let Some(mut bridge) = stored.filter(|_| lists.named(GATEWAY_BRIDGE).is_none()) else {
             return Ok(());

@@ -76,7 +76,8 @@ impl UnusedAddresses {
                 .engine
                 .free_address(unused.network, unused.address)
                 .await?;
-            let (network, address) = (unused.network, unused.address);
+            let network = unused.network;
+            let address = unused.address;
             tracing::info!(%network, %address, "address released: no container has it");
         }
         Ok(released.len())

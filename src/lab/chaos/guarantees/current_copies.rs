@@ -107,7 +107,8 @@ impl CopyLog {
     /// Returns `None` if the node does not answer.
     async fn read(&self, slot: &NodeSlot, awaited: &mut AwaitedValues) -> Option<()> {
         let client = slot.client.clone().with_deadline(READ_WITHIN);
-        let (written, now_ms) = (self.findings().written.clone(), self.recorder.now_ms());
+        let written = self.findings().written.clone();
+        let now_ms = self.recorder.now_ms();
         // In this order, a copy that catches up between the requests is no violation.
         let is_healthy = client.status().await.ok()?.obstacles().is_empty();
         let entries = client.entries(slot.network(MAIN), TABLE).await.ok()?;

@@ -508,7 +508,8 @@ impl ContainerNaming {
 
     /// Notes how the Compose projects of this host use their networks.
     async fn record_projects(&self) -> Result<(), ReconcileError> {
-        let (controller, known) = (&self.engine.controller, &self.known);
+        let controller = &self.engine.controller;
+        let known = &self.known;
         let containers = known.containers.iter();
         let users = containers.map(|(_, container)| container.as_user());
         ProjectNetworks::record_users(controller, known.networks.copies(), users).await
