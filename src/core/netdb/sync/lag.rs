@@ -1,8 +1,8 @@
 //! Notices that this node's copy of a network stays behind that of a live member.
 //!
-//! There are two kinds of evidence. A member names a log entry, and this node does not get it. Or the comparisons with several members
-//! fail, and none succeeds. Failures with only one member prove nothing, because that member may be the one that is behind. It learns
-//! so from the position of this node's own log, which is sent to it by datagram.
+//! There are two kinds of evidence: a log entry that a member has announced does not arrive, or the comparisons with several members
+//! all fail. Failures with only one member are no evidence, because that member may be behind. So this node sends it the position of
+//! its own log by datagram.
 
 use std::collections::{BTreeMap, BTreeSet};
 
