@@ -47,9 +47,10 @@ pub(crate) async fn when_expired(
             }
         }
         // A removed node would fill the log of the leader.
-        pause = match is_refused {
-            true => (pause * 2).min(CHECK_EVERY),
-            false => RETRY_AFTER,
+        pause = if is_refused {
+            (pause * 2).min(CHECK_EVERY)
+        } else {
+            RETRY_AFTER
         };
         sleep(left.clamp(pause, CHECK_EVERY)).await;
     }

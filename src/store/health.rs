@@ -30,7 +30,7 @@ impl WriteHealth {
         RunningWrite(self)
     }
 
-    /// Notes the result of a write. An error of the data says nothing about the disk.
+    /// Notes the result of a write. An error of the data is no fault of the disk.
     pub(super) fn record(&self, error: Option<&StoreError>) {
         match error {
             None => self.state().failure = None,

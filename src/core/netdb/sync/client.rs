@@ -440,7 +440,8 @@ impl AntiEntropy {
                 scheduled.retain(|(_, network), _| *network != call.network);
             }
         }
-        let (network, started) = (call.network, call.started);
+        let network = call.network;
+        let started = call.started;
         let taken = codec::decode::<SyncResponse>(reply)
             .map_err(|_counted| RejectReason::Malformed)
             .and_then(|reply| self.apply_response(parts, now, from, call, reply));
