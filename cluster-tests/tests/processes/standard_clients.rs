@@ -15,7 +15,7 @@ use weft::api::http::sse::{SseEvent, SseReader};
 
 use crate::{
     WEFT,
-    tables::{request, succeed, with_network},
+    tables::{request, succeed, with_network, with_three_voters_and_one_member},
 };
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
@@ -135,17 +135,7 @@ async fn event_source_discards_its_copy_of_a_removed_network() -> anyhow::Result
 #[tokio::test]
 #[ignore = "slow; .ci/run runs it"]
 async fn event_source_waits_for_a_node_that_has_not_synced() -> anyhow::Result<()> {
-    let mut cluster = with_network(3).await?;
-    cluster
-        .until_on(&[0], "three nodes vote", async |node| {
-            let voters = node.client().status().await?.raft.voters;
-            Ok(Observation::when(voters.len() == 3, || {
-                format!("{voters:?}")
-            }))
-        })
-        .await?;
-    // Only the voters store the list of networks.
-    cluster.join().await?;
+    let mut cluster = with_three_voters_and_one_member().await?;
     succeed(&cluster[0], "table put app t k v --wait").await?;
     for at in (0..4).rev() {
         cluster[at].kill().await?;

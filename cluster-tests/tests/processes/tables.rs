@@ -164,17 +164,7 @@ async fn node_is_ready_only_after_it_has_published_its_entries() -> anyhow::Resu
 
 #[tokio::test]
 async fn node_without_a_peer_serves_its_entries_and_denies_no_network() -> anyhow::Result<()> {
-    let mut cluster = with_network(3).await?;
-    cluster
-        .until_on(&[0], "three nodes vote", async |node| {
-            let voters = node.client().status().await?.raft.voters;
-            Ok(Observation::when(voters.len() == 3, || {
-                format!("{voters:?}")
-            }))
-        })
-        .await?;
-    // Only the voters store the list of networks.
-    cluster.join().await?;
+    let mut cluster = with_three_voters_and_one_member().await?;
     succeed(&cluster[3], "table put app t k v").await?;
     for at in (0..4).rev() {
         cluster[at].kill().await?;
@@ -422,4 +412,19 @@ pub(super) async fn request(node: &Node, line: &str, body: &str) -> anyhow::Resu
     let (head, body) = response.split_once("\r\n\r\n").context("no head")?;
     let status = head.split(' ').nth(1).context("no status")?;
     Ok((status.parse()?, body.to_owned()))
+}
+
+/// Returns four nodes with the network `app`. Only the voters store the list of networks, so the last node does not.
+pub(crate) async fn with_three_voters_and_one_member() -> anyhow::Result<Cluster> {
+    let mut cluster = with_network(3).await?;
+    cluster
+        .until_on(&[0], "three nodes vote", async |node| {
+            let voters = node.client().status().await?.raft.voters;
+            Ok(Observation::when(voters.len() == 3, || {
+                format!("{voters:?}")
+            }))
+        })
+        .await?;
+    cluster.join().await?;
+    Ok(cluster)
 }
