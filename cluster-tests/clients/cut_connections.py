@@ -41,6 +41,7 @@ class Writer:
         self._client = Client(base_url=self.proxy.url, httpx_args={"trust_env": False})
         self._random = random.Random(2)
         self._steps = itertools.count()
+        self._unanswered = 0
         # A duration that Python has computed is a float.
         batch = PutEntries([KeyValue(*entry) for entry in self.table.items()], ttl_ms=timedelta(hours=1).total_seconds() * 1000)
         assert self._call(put_entries, body=batch) is None
@@ -48,9 +49,11 @@ class Writer:
     def step(self):
         """Removes the first key, which an interrupted list has delivered, and writes others."""
         key = min(self.table)
+        unanswered = self._unanswered
         removed = self._call(remove_entry, key=key)
-        # An attempt without a response may have removed it.
-        assert removed is None or removed.error.code is Code.NO_SUCH_ENTRY, removed
+        if removed is not None:
+            # An attempt without a response has removed it.
+            assert self._unanswered > unanswered and removed.error.code is Code.NO_SUCH_ENTRY, removed
         del self.table[key]
         value = f"step {next(self._steps)}"
         for key in [*self._random.sample(KEYS[1:], 2), MARKER]:
@@ -70,7 +73,7 @@ class Writer:
                 if response.status_code != 503:
                     return response.parsed
             except httpx.TransportError:
-                pass
+                self._unanswered += 1
             time.sleep(0.005)
 
 
