@@ -148,7 +148,9 @@ impl ListenerState {
                 SocketAddr::new(addr.ip().to_canonical(), addr.port()),
             ),
             Err(error) => {
-                tracing::warn!(%error, "cannot accept connections, retrying");
+                if self.may_log(CloseReason::TooManyConnections) {
+                    tracing::warn!(%error, "cannot accept connections, retrying");
+                }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 return;
             }
