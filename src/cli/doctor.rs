@@ -87,10 +87,10 @@ pub(super) async fn diagnose(
     config: Option<&Path>,
 ) -> Result<Diagnosis, CliError> {
     // Only the status is answered while the daemon starts.
-    let (version, error) = match brief_status(client).await {
+    let (status, error) = match brief_status(client).await {
         Ok(status) => match client.diagnosis().await {
             Ok(diagnosis) => return Ok(diagnosis),
-            Err(error) => (Some(status.version), error),
+            Err(error) => (Some(status), error),
         },
         Err(error) => (None, error),
     };
@@ -99,8 +99,12 @@ pub(super) async fn diagnose(
     let has_daemon = !matches!(error, ClientError::NoDaemon { .. });
     let mut diagnosis = check_without_daemon(&config, &host, has_daemon).await;
     let own = env!("CARGO_PKG_VERSION");
-    diagnosis.findings.extend(match version {
-        Some(version) if version != own => {
+    // They may be the reason why the daemon cannot run its checks.
+    let problems = status.iter().flat_map(|status| &status.problems);
+    let problems = problems.map(|problem| Check::State.problem(problem));
+    diagnosis.findings.extend(problems);
+    diagnosis.findings.extend(match status {
+        Some(status) if status.version != own => {
             let text = format!("the daemon runs another release, and its checks need weft {own}");
             Some(with_systemctl(Check::State.warning(text), "restart"))
         }
@@ -133,9 +137,10 @@ async fn left_networks(config: &Config) -> Option<Finding> {
     let count = engine::count_networks(&engine, ENGINE_WITHIN).await;
     count.map_or(is_due, |count| count > 0).then(|| {
         let text = "this host is no member, but Docker still has networks of Weft; unless the service weft starts first, Docker waits 15 s for each at its start";
+        let start = if count.is_none() { "systemctl start docker && " } else { "" };
         Check::Engine
             .problem(text)
-            .fixed_by("weft debug dataplane --clean --docker-networks")
+            .fixed_by(format!("{start}weft debug dataplane --clean --docker-networks"))
     })
 }
 

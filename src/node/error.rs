@@ -39,7 +39,7 @@ pub enum ErrorKind {
     WrongToken,
     /// The operation may succeed later: there is no leader, the node has not synced, or a limit is reached.
     Unavailable,
-    /// The time limit has passed. The operation may still take effect.
+    /// The time limit has passed, or the disk has not confirmed a write. The operation may still take effect.
     TimedOut,
     /// The node has ended, because it was removed from the cluster.
     Removed,

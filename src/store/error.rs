@@ -1,6 +1,6 @@
 //! Errors of the data file.
 
-use std::{io, path::PathBuf};
+use std::{error::Error, io, path::PathBuf};
 
 /// Error of opening, reading or writing the data file. The failed call has not changed the file, except that
 /// its change may be on disk after [`StoreError::Io`].
@@ -84,7 +84,27 @@ pub enum StoreError {
     },
 }
 
+/// The reason of a failed commit that may be on the disk.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{cause}; the outcome is unknown: the change may take effect at the next start, so repeat or undo it"
+)]
+struct UnknownOutcome {
+    cause: String,
+}
+
 impl StoreError {
+    /// Returns whether the failed write may be on the disk. Any other failed write has no effect.
+    #[doc(hidden)]
+    pub fn has_unknown_outcome(&self) -> bool {
+        let Self::Io { reason, .. } = self else {
+            return false;
+        };
+        reason
+            .get_ref()
+            .is_some_and(<dyn Error + Send + Sync>::is::<UnknownOutcome>)
+    }
+
     /// Returns the error of a commit that may be on the disk. It is no refusal, whatever its cause.
     pub(super) fn with_unknown_outcome(&self, path: PathBuf) -> Self {
         let cause = if let Self::Io { reason, .. } = self {
@@ -94,9 +114,7 @@ impl StoreError {
         } else {
             "the file is not writable".to_owned()
         };
-        let reason = io::Error::other(format!(
-            "{cause}; the outcome is unknown: the change may take effect at the next start, so repeat or undo it"
-        ));
+        let reason = io::Error::other(UnknownOutcome { cause });
         Self::Io { path, reason }
     }
 }

@@ -540,8 +540,5 @@ fn failed_commit_that_cannot_be_checked_has_an_unknown_outcome() {
 
     let failed = store.put_endpoint(&endpoint(1, true)).unwrap_err();
 
-    assert!(
-        failed.to_string().contains("the outcome is unknown"),
-        "{failed}"
-    );
+    assert!(failed.has_unknown_outcome(), "{failed}");
 }

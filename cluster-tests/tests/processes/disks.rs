@@ -91,7 +91,9 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
 async fn raft_continues_after_the_file_system_was_read_only() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 1).await?;
     let syncs = Strace::syncs_failing_with(&cluster[0], "EROFS").await?;
-    let put = cluster[0].run_line("table put _cluster t k v").await?;
+    let put = cluster[0]
+        .run_line("table put _cluster t k v --json")
+        .await?;
     let hasty = cluster[0]
         .client()
         .clone()
@@ -115,7 +117,8 @@ async fn raft_continues_after_the_file_system_was_read_only() -> anyhow::Result<
         checked.done().is_err() && !checked.stdout.contains("TCP"),
         "{checked:?}"
     );
-    put.refused(1, &["the outcome is unknown"])?;
+    assert!(put.stderr.contains(r#""timed_out""#), "{put:?}");
+    assert_eq!(put.code, Some(6));
     assert!(during.is_err());
     // The failed put was logged as an error.
     cluster.stop_quietly();
@@ -153,15 +156,17 @@ async fn hanging_disk_is_reported_and_keeps_no_expired_entry() -> anyhow::Result
 
 #[tokio::test]
 #[ignore = "needs root and strace"]
-async fn status_reports_a_disk_that_cannot_be_read() -> anyhow::Result<()> {
+async fn status_and_doctor_report_a_disk_that_cannot_be_read() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 1).await?;
     let reads = Strace::failing_reads(&cluster[0]).await?;
     // A failed write closes the file, so that no read comes from the cache.
     let put = cluster[0].run_line("table put _cluster t k v").await?;
 
     until_fault(&cluster[0], "this node's disk fail").await?;
+    let doctor = cluster[0].run_line("doctor").await?;
 
     reads.end().await?;
+    assert!(doctor.stdout.contains("check the disk"), "{doctor:?}");
     assert!(put.done().is_err());
     cluster.stop_quietly();
     Ok(())

@@ -142,7 +142,7 @@ codes! {
     Exhausted = "exhausted", INSUFFICIENT_STORAGE, Unavailable;
     /// The node's disk is full.
     DiskFull = "disk_full", INSUFFICIENT_STORAGE, Unavailable;
-    /// The operation did not finish in time; it may still finish later.
+    /// The operation did not finish in time, or the disk has not confirmed it. It may still take effect.
     TimedOut = "timed_out", GATEWAY_TIMEOUT, Unavailable;
     /// The daemon is stopping.
     Stopped = "stopped", SERVICE_UNAVAILABLE, Unavailable;

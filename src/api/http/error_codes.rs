@@ -11,7 +11,7 @@ impl From<ControllerError> for Failure {
     fn from(error: ControllerError) -> Self {
         let code = code(&error);
         let owner = owner(&error);
-        if code == Code::Failed {
+        if code == Code::Failed || matches!(error, ControllerError::Store(_)) {
             tracing::error!(%error, "a request failed");
         }
         Self {
@@ -70,6 +70,8 @@ fn code(error: &ControllerError) -> Code {
         ControllerError::Registry(error) => registry_code(error),
         ControllerError::Plugins(_) | ControllerError::NotAllocated { .. } => Code::DriverRefused,
         ControllerError::DiskFull(_) => Code::DiskFull,
+        // Clients know this code as the one after which a request may still take effect.
+        ControllerError::Store(error) if error.has_unknown_outcome() => Code::TimedOut,
         ControllerError::Store(_) | ControllerError::Broken(_) => Code::Failed,
         ControllerError::Named { error, .. } => code(error),
         ControllerError::Service(error) => service_code(error),
