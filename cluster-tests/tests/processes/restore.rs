@@ -8,8 +8,9 @@ use std::{
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, CommandOutput, FakeClock, Node, Observation, Underlay, until,
+    Cluster, CommandOutput, DEADLINE, FakeClock, Node, Observation, Underlay, until,
 };
+use tokio::time::timeout;
 use weft::{
     core::overlay::is_encrypted,
     store::{FILE_NAME, Store},
@@ -62,6 +63,26 @@ async fn second_host_repeats_the_encryption_and_drops_a_lost_network() -> anyhow
 }
 
 #[tokio::test]
+async fn restore_and_recovery_warn_of_a_former_voter_that_runs() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    let file = back_up(&cluster, 0).await?;
+    cluster[1].stop().await?;
+    let warning = format!("n1 at {} accepts connections", cluster[0].address());
+    let directory = cluster[1].data_dir().display().to_string();
+
+    let recovery = format!("cluster recover --data-dir {directory}");
+    let recovered = cluster[1].run_line(&recovery).await?;
+    cluster[1].lose_data()?;
+    let restored = restore(&cluster[1], &file, true).await?;
+
+    ensure!(recovered.stderr.contains(&warning), "{recovered:?}");
+    ensure!(restored.stderr.contains(&warning), "{restored:?}");
+    restored.done()?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test]
 async fn survivor_repeats_a_removal() -> anyhow::Result<()> {
     let [removed, survivor] = [3, 4];
     let mut cluster = Cluster::start(WEFT, 3).await?;
@@ -75,7 +96,20 @@ async fn survivor_repeats_a_removal() -> anyhow::Result<()> {
 
     lose_voters(&mut cluster, &file).await?;
 
-    until_problem(&cluster[0], "has reported its own").await?;
+    // Without a pause between the requests, so that a short time of health is found.
+    let until_named = async {
+        loop {
+            let Ok(status) = cluster[0].client().status().await else {
+                tokio::task::yield_now().await;
+                continue;
+            };
+            ensure!(!status.obstacles().is_empty(), "{status:?}");
+            if status.problems.concat().contains("has reported its own") {
+                return Ok(());
+            }
+        }
+    };
+    timeout(DEADLINE, until_named).await??;
     ensure!(cluster[0].client().healthy().await.is_err());
     cluster[survivor].start()?;
     until_problem(&cluster[0], "five minutes after the removal").await?;

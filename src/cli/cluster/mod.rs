@@ -2,6 +2,7 @@
 
 mod authority;
 mod backup;
+mod former_voters;
 mod recover;
 mod voters;
 

@@ -21,7 +21,7 @@ use weft_daemon::{
 use weft_raft::{RecoverError, Recovery};
 use weft_transport::clock;
 
-use super::backup;
+use super::{backup, former_voters::warn_of_running};
 use crate::{args::RecoveryArgs, error::CliError, output::Output, status::show_duration};
 
 /// Result of a recovery, or of its preview.
@@ -49,6 +49,13 @@ struct RecoveryReport {
     has_tokens: bool,
 }
 
+impl RecoveryReport {
+    fn removed_voters(&self) -> impl Iterator<Item = (NodeId, Name)> {
+        let voters = self.removed.iter();
+        voters.filter_map(|voter| Some((voter.node, voter.name.clone()?)))
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct OtherVoter {
     node: NodeId,
@@ -67,6 +74,8 @@ pub(super) async fn run(args: RecoveryArgs, output: Output) -> Result<(), CliErr
     let found = Recovery::inspect(&store, identity.node).map_err(refused)?;
     let keep = find_kept_voters(&found, &args.keep)?;
     let mut answer = describe(&found, identity.name, &keep);
+    let members: Option<Vec<_>> = store.members()?.and_then(|list| codec::decode(&list).ok());
+    warn_of_running(answer.removed_voters(), &members.unwrap_or_default()).await;
     // The data of the only voter may be from a backup.
     if args.yes && (!found.is_recovered() || store.is_copy()?) {
         recovery::recover(found, &store, &keep, Hlc::default()).map_err(refused)?;
@@ -86,6 +95,8 @@ pub(super) async fn restore(
     let backup = backup::read(file).map_err(unusable)?;
     let age = Duration::from_millis(clock::wall().0.saturating_sub(backup.header.made.0));
     let life = founding::certificate_lifetime(&config);
+    let former = (backup.header.node, backup.header.name.clone());
+    let former_members = backup.header.members.clone();
     let (found, identity, members) = recovery::successor(backup, life).map_err(unusable)?;
     let keep = find_kept_voters(&found, &args.keep)?;
     let store = founding::open(&config.data_dir).await?;
@@ -99,6 +110,7 @@ pub(super) async fn restore(
     }
     let mut answer = describe(&found, identity.name.clone(), &keep);
     (answer.needed, answer.done) = (true, args.yes);
+    warn_of_running(answer.removed_voters().chain([former]), &former_members).await;
     if args.yes {
         // The identity is written last, so an interrupted restore can be repeated.
         store.clear()?;

@@ -109,6 +109,8 @@ impl Restores {
         attachments: &NetworkAttachments,
         features: &NetworkFeatures,
     ) -> Self {
+        let faults = context.faults().reporter();
+        faults.report(awaited_reports(&parts.raft, context.node()));
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
@@ -123,7 +125,7 @@ impl Restores {
             features: features.clone(),
             progress: watch::Sender::default(),
             uncompared: watch::Sender::new(Some(received::loaded_log(&parts.raft))),
-            faults: context.faults().reporter(),
+            faults,
             lacks_until: watch::Sender::default(),
             replaces: Arc::default(),
         }
@@ -274,7 +276,8 @@ impl Restores {
             self.progress.send_replace(ComparisonProgress::Reporting);
             self.report().await?;
             *is_report_due = false;
-            self.faults.report([]);
+            self.faults
+                .report(awaited_reports(&self.raft, self.context.node()));
             return Ok(false);
         }
         let problem = match result {
@@ -295,7 +298,8 @@ impl Restores {
             }
             // The leader may be restarting for its recovery.
             None if *self.progress.borrow() == ComparisonProgress::Reporting => return Ok(false),
-            Some(_) | None => None,
+            None => awaited_reports(&self.raft, self.context.node()),
+            Some(_) => None,
         };
         self.progress.send_replace(ComparisonProgress::Done);
         let is_settled = problem.is_none() && is_accepted;
@@ -386,6 +390,19 @@ async fn first_comparison(
         }
     }
     None
+}
+
+/// Returns the problem of the only voter while its recovered state lacks reports. It knows that before its first comparison.
+fn awaited_reports(raft: &Raft, node: NodeId) -> Option<NodeFault> {
+    let now = Hlc::default().tick(clock::wall());
+    let lacks_reports = raft.read(|state| {
+        state.members().contains_key(&node)
+            && state.compare(node, ReceivedLog::default(), now) != StateComparison::Complete
+    });
+    let message =
+        "the cluster was recovered, and leases no addresses until all members have reported";
+    (lacks_reports && raft.status().voters == [node])
+        .then(|| FaultCode::Restore.problem(FaultSubject::ThisNode, message))
 }
 
 /// Returns the problem while the voters are not recovered.
