@@ -15,7 +15,8 @@ use weft_core::{
 
 use crate::{
     AddMemberError, AddedMember, ChangeSpread, ClusterChanges, Controller, ControllerError,
-    DaemonListeners, DenialReport, EndpointView, NamedMember, PolicyTrace, StatusView,
+    DaemonListeners, DenialReport, EndpointView, NamedMember, PolicyTrace, RemovedMember,
+    StatusView, trust::node_removal::refused_as_powered_off,
 };
 
 impl Controller {
@@ -130,6 +131,24 @@ impl Controller {
             .tracer
             .trace_with_policy(source, destination, port)
             .await
+    }
+
+    /// Removes a node with a host that is off, and frees its addresses at once. Fails if any member sees that the host runs.
+    #[doc(hidden)]
+    pub async fn remove_powered_off(
+        &self,
+        which: &str,
+        keep_token: bool,
+    ) -> Result<RemovedMember, ControllerError> {
+        self.context.require_member_table().await?;
+        let (node, _name) = self.trust.removal.find_member(which).await?;
+        if self.diagnosis.are_containers_answering(node).await? {
+            let text = format!(
+                "the containers of node {which} still answer: power its host off, and repeat the command"
+            );
+            return Err(refused_as_powered_off(which, text));
+        }
+        self.trust.removal.remove_as(which, keep_token, true).await
     }
 
     /// Compares all nodes.

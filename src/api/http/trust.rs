@@ -66,10 +66,10 @@ async fn remove(
     PathParams(member): PathParams<String>,
     QueryString(requested): QueryString<RemovalQuery>,
 ) -> Result<Json<RemovedMember>, Failure> {
-    let removed =
-        controller
-            .trust
-            .removal
-            .remove_as(&member, requested.keep_token, requested.powered_off);
-    Ok(Json(removed.await?))
+    let keep_token = requested.keep_token;
+    Ok(Json(if requested.powered_off {
+        Box::pin(controller.remove_powered_off(&member, keep_token)).await?
+    } else {
+        controller.trust.removal.remove(&member, keep_token).await?
+    }))
 }

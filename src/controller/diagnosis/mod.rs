@@ -33,11 +33,12 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
+use weft_core::model::NodeId;
 use weft_dns::SandboxDns;
 
 use self::{
     arrivals::ChangeMonitor,
-    calls::{DiagnosisClient, DiagnosisQuery},
+    calls::{DiagnosisClient, DiagnosisQuery, collect_answers},
     cluster::ClusterSurvey,
     connections::ConnectionChecks,
     denials::DenialCollector,
@@ -142,6 +143,18 @@ impl Diagnostics {
                 changes,
             }
         })
+    }
+
+    /// Returns whether the containers of a node answer without its daemon. Only the members with containers in their networks probe them.
+    pub(super) async fn are_containers_answering(
+        &self,
+        node: NodeId,
+    ) -> Result<bool, ControllerError> {
+        let members = self.client.asked_members().await?;
+        let query = DiagnosisQuery::AwayAt(node);
+        let ask = |member| self.client.ask::<Option<SocketAddr>>(member, &query);
+        let (answers, _silent) = collect_answers(&members, ask).await;
+        Ok(answers.values().any(Option::is_some))
     }
 }
 

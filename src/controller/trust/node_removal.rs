@@ -100,8 +100,7 @@ impl NodeRemoval {
     }
 
     /// As [`Self::remove`]. If the node's host `is_powered_off`, its addresses are free at once.
-    #[doc(hidden)]
-    pub async fn remove_as(
+    pub(crate) async fn remove_as(
         &self,
         which: &str,
         keep_token: bool,
@@ -170,10 +169,9 @@ impl NodeRemoval {
         })
     }
 
-    /// Fails if the host of a node answers, or if it is too late to return its leases.
+    /// Fails if a node is alive, or if it is too late to return its leases.
     async fn check_powered_off(&self, node: NodeId, which: &str) -> Result<(), ControllerError> {
         let live = self.handle.live_members().await?;
-        let away = self.handle.away_members().await?;
         let text = if self.is_removed(node) {
             format!(
                 "node {which} is already removed, so its addresses are free five minutes after that: omit --powered-off"
@@ -182,21 +180,10 @@ impl NodeRemoval {
             format!(
                 "node {which} is not down: power its host off, and repeat the command when `weft members` shows that"
             )
-        } else if away
-            .iter()
-            .any(|away| away.node == node && away.endpoints > 0)
-        {
-            format!(
-                "the containers of node {which} still answer: power its host off, and repeat the command"
-            )
         } else {
             return Ok(());
         };
-        Err(ControllerError::Named {
-            text,
-            // It has the code for a node that cannot be removed in this way.
-            error: Box::new(ControllerError::OnlyVoter(which.to_owned())),
-        })
+        Err(refused_as_powered_off(which, text))
     }
 
     /// Does what a node does before it leaves. The leases that its removal finds are blocked for five minutes instead.
@@ -240,7 +227,10 @@ impl NodeRemoval {
         })
     }
 
-    async fn find_member(&self, which: &str) -> Result<(NodeId, Option<Name>), ControllerError> {
+    pub(crate) async fn find_member(
+        &self,
+        which: &str,
+    ) -> Result<(NodeId, Option<Name>), ControllerError> {
         let registered = self.context.registered_names().await?;
         let live = self.context.node_names().await?;
         let id: Option<NodeId> = which.parse().ok();
@@ -397,5 +387,14 @@ impl NodeRemoval {
     /// Called when the leave of this node is final.
     pub(crate) fn mark_leaving(&self) {
         self.leaving.cancel();
+    }
+}
+
+/// Returns the error for a node that cannot be removed as powered off.
+pub(crate) fn refused_as_powered_off(which: &str, text: String) -> ControllerError {
+    ControllerError::Named {
+        text,
+        // Only its code counts.
+        error: Box::new(ControllerError::OnlyVoter(which.to_owned())),
     }
 }
