@@ -159,6 +159,10 @@ pub async fn remove_engine_networks(config: &Config, keeps_used: bool) -> Result
     } = PluginListener::open(sockets).await?;
     let removed =
         while_serving_releases(unix_server, engine::try_withdraw(&engine, keeps_used)).await;
+    if removed.is_err() {
+        // This process may have taken its socket.
+        engine_cleanup::start_if_due(config).map_err(anyhow::Error::from)?;
+    }
     removed.map_err(anyhow::Error::from)?;
     engine_cleanup::cancel(&config.data_dir);
     Ok(())

@@ -13,11 +13,13 @@ use super::{
     created::docker,
     drop_in::start,
     instructions::until_status,
+    policy::until_listed_as_published,
     projects::{check_stays_removed, project},
     run_in, step, until_driver,
 };
 
-const OWN_GATEWAY: &str = "network create -o com.docker.network.bridge.name=docker_gwbridge
+const OWN_GATEWAY: &str = "network create --subnet 172.29.8.0/24 --ipv6 --subnet 2001:db8:8::/64
+    -o com.docker.network.bridge.name=docker_gwbridge
     -o com.docker.network.bridge.host_binding_ipv4=127.0.0.1 docker_gwbridge";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +29,12 @@ async fn name_of_a_bridge_stays_with_the_bridge() -> anyhow::Result<()> {
     engines.start_weft().await?;
 
     step(project_on_a_bridge_stays_there(&mut engines)).await?;
+    step(network_that_no_container_needs_is_not_missed(&engines)).await?;
     step(container_of_a_pruned_bridge_is_not_connected(
+        &engines.hosts()[0],
+    ))
+    .await?;
+    step(only_a_command_frees_the_name_of_an_unused_bridge(
         &engines.hosts()[0],
     ))
     .await?;
@@ -42,6 +49,8 @@ async fn definition_is_in_effect_or_reported() -> anyhow::Result<()> {
 
     step(leftover_container_does_not_keep_a_network_open(host)).await?;
     step(network_that_other_projects_need_is_named(host)).await?;
+    step(network_that_down_keeps_is_named(host)).await?;
+    step(prune_after_the_removal_of_a_service_is_undone(host)).await?;
     engines.end()
 }
 
@@ -61,7 +70,7 @@ async fn private_port_stays_private_and_is_listed() -> anyhow::Result<()> {
         docker(host, "stop db").await?;
         let pruned = docker(host, "network prune --force").await?;
         ensure!(pruned.contains("docker_gwbridge"), "{pruned}");
-        until_driver(host, "app", "weft").await
+        until_reconnected(host, "db", "app").await
     };
     let ensure_private = async |host: &EngineHost| {
         let ports = docker(host, "port db 80").await?;
@@ -70,19 +79,10 @@ async fn private_port_stays_private_and_is_listed() -> anyhow::Result<()> {
     };
 
     stop_and_prune(host).await?;
-    until("the container starts", async || {
-        docker(host, "start db").await.map(Observation::Satisfied)
-    })
-    .await?;
+    docker(host, "start db").await?;
 
     ensure_private(host).await?;
-    until("the policy lists the port", async || {
-        let listed = host.weft(&["policy", "ls", "app"]).await?.stdout;
-        let mut rows = listed.lines();
-        let is_listed = rows.any(|row| row.contains("80/tcp") && row.contains("(published)"));
-        Ok(Observation::when(is_listed, || listed.clone()))
-    })
-    .await?;
+    until_listed_as_published(host, "app", "80/tcp").await?;
 
     // The engine starts the container before it opens its API.
     stop_and_prune(host).await?;
@@ -91,6 +91,37 @@ async fn private_port_stays_private_and_is_listed() -> anyhow::Result<()> {
 
     until_running(host, &["db"]).await?;
     ensure_private(host).await?;
+
+    let subnet = async |host: &EngineHost| {
+        let format = "{{range.IPAM.Config}}{{.Subnet}}{{end}}";
+        docker(
+            host,
+            &format!("network inspect --format {format} docker_gwbridge"),
+        )
+        .await
+    };
+    let own = subnet(host).await?;
+    stop_and_prune(host).await?;
+    docker(host, "network create --subnet 172.29.8.0/24 other").await?;
+    docker(host, "start db").await?;
+
+    until_status(host, "restored without its subnet 172.29.8.0/24, which").await?;
+    let other = subnet(host).await?;
+    ensure!(other.contains("2001:db8:8::/64"), "{other}");
+    ensure_private(host).await?;
+    stop_and_prune(host).await?;
+    start(host, "later", "--network app").await?;
+    ensure!(subnet(host).await? == own);
+
+    // A container with another bridge needs the gateway bridge only when it leaves that.
+    docker(host, "rm --force later").await?;
+    docker(host, "network create own").await?;
+    docker(host, "network connect own db").await?;
+    docker(host, "start db").await?;
+    let pruned = docker(host, "network prune --force").await?;
+
+    ensure!(pruned.contains("docker_gwbridge"), "{pruned}");
+    until_driver(host, "docker_gwbridge", "bridge").await?;
     engines.end()
 }
 
@@ -110,8 +141,9 @@ async fn former_member_removes_its_networks_when_the_engine_starts() -> anyhow::
         Ok(())
     };
 
-    engines.host(1).stop_engine()?;
     let host = engines.host(1);
+    start(host, "stopped", "--network app").await?;
+    host.stop_engine()?;
     let left = until("the host has left", async || {
         let docker = host.client().status().await?.docker;
         ensure!(docker.is_some_and(|docker| docker.version.is_none()));
@@ -123,7 +155,24 @@ async fn former_member_removes_its_networks_when_the_engine_starts() -> anyhow::
     host.until_weft_ended().await?;
 
     ensure!(left.stderr.contains("--docker-networks"), "{left:?}");
+    let early = format!(
+        r#"cat >weft.toml <<END
+data-dir = "$PWD/weft"
+docker-plugin = "$PWD/plugins/weft.sock"
+docker-engine = "$PWD/run/docker.sock"
+END
+WEFT_CONFIG=weft.toml {WEFT} --socket weft.sock debug dataplane --clean --docker-networks 2>&1 || true"#
+    );
+    let early = host.shell(&early, &[]).await?;
+    ensure!(early.contains("does not run"), "{early}");
     until_withdrawn(host).await?;
+    // After a new join, the container starts in any network with that name.
+    until("the container has lost the network's id", async || {
+        let format = "{{.NetworkSettings.Networks.app.NetworkID}}";
+        let id = docker(host, &format!("inspect --format {format} stopped")).await?;
+        Ok(Observation::when(id.trim().is_empty(), || id))
+    })
+    .await?;
 
     engines.reboot(2).await?;
     let first = &engines.hosts()[0];
@@ -185,9 +234,25 @@ async fn project_on_a_bridge_stays_there(engines: &mut Engines) -> anyhow::Resul
     until_running(two, &["shop_app_1"]).await
 }
 
+async fn network_that_no_container_needs_is_not_missed(engines: &Engines) -> anyhow::Result<()> {
+    let file = project(&["default"]).to_string();
+    for host in engines.hosts() {
+        host.compose("idle", &file, "up --detach").await?;
+    }
+    let host = &engines.hosts()[0];
+    run_in(host, "idle_default", "sleep 1").await?;
+
+    host.compose("idle", &file, "down").await?;
+    until_status(host, "network idle_default is missing").await?;
+    engines.hosts()[1].compose("idle", &file, "down").await?;
+
+    check_stays_removed(host, "idle_default").await?;
+    until_warning_has_ended(host, "idle").await
+}
+
 async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> anyhow::Result<()> {
     docker(host, "network create mine").await?;
-    start(host, "own", "--network mine").await?;
+    start(host, "own", "--network mine --network-alias store").await?;
     host.weft(&["network", "create", "mine"]).await?.done()?;
     docker(host, "stop own").await?;
 
@@ -199,7 +264,37 @@ async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> any
     until_status(host, "the stopped container own cannot start").await?;
     ensure!(docker(host, "start own").await.is_err());
     run_remedy(host, "the stopped container own").await?;
-    docker(host, "start own").await.map(drop)
+    docker(host, "start own").await?;
+    let format = "{{.NetworkSettings.Networks.mine.Aliases}}";
+    let aliases = docker(host, &format!("inspect --format {format} own")).await?;
+    ensure!(aliases.contains("store"), "{aliases}");
+    until_warning_has_ended(host, "the stopped container own").await
+}
+
+async fn only_a_command_frees_the_name_of_an_unused_bridge(
+    host: &EngineHost,
+) -> anyhow::Result<()> {
+    for name in ["removed", "pruned", "local"] {
+        docker(host, &format!("network create {name}")).await?;
+        host.weft(&["network", "create", name]).await?.done()?;
+        until_status(host, &format!("network {name}: the engine has another")).await?;
+    }
+
+    until_status(host, "`weft network rm local`").await?;
+    host.weft(&["network", "rm", "local"]).await?.done()?;
+    until("the clash has ended", async || {
+        let status = host.weft(&["status"]).await?.stdout;
+        Ok(Observation::when(!status.contains("network local"), || {
+            status
+        }))
+    })
+    .await?;
+    docker(host, "network rm removed").await?;
+    until_driver(host, "removed", "weft").await?;
+    docker(host, "network prune --force").await?;
+
+    until_status(host, "network pruned is missing").await?;
+    check_stays_removed(host, "pruned").await
 }
 
 async fn leftover_container_does_not_keep_a_network_open(host: &EngineHost) -> anyhow::Result<()> {
@@ -235,17 +330,96 @@ async fn network_that_other_projects_need_is_named(host: &EngineHost) -> anyhow:
     until_driver(host, "proxy_default", "weft").await?;
     host.compose("proxy", &proxy, "up --detach").await?;
 
-    let labels = docker(host, "network inspect --format {{.Labels}} proxy_default").await?;
-    // Newer versions of Compose replace a network that differs from their file.
-    if !labels.contains("config-hash") {
-        until_status(host, "changes of network proxy_default in the Compose file").await?;
+    // Some versions of Compose create it with the id of the network.
+    if host.compose("blog", &blog, "start").await.is_err() {
+        until_status(host, "blog_app_1 cannot start").await?;
     }
+
+    until_changes_are_ignored(host, "proxy_default").await?;
 
     host.compose("blog", &blog, "down").await?;
     host.compose("proxy", &proxy, "down").await?;
 
     run_remedy(host, "network proxy_default is missing").await?;
-    host.compose("blog", &blog, "up --detach").await
+    host.compose("blog", &blog, "up --detach").await?;
+    host.compose("proxy", &proxy, "up --detach").await?;
+    let subnet = host
+        .client()
+        .network("proxy_default")
+        .await?
+        .network
+        .subnets[0]
+        .prefix;
+    let fixed = subnet
+        .0
+        .hosts()
+        .nth(200)
+        .context("the subnet is too small")?;
+    start(
+        host,
+        "fixed",
+        &format!("--network proxy_default --ip {fixed}"),
+    )
+    .await
+}
+
+async fn network_that_down_keeps_is_named(host: &EngineHost) -> anyhow::Result<()> {
+    let file = project(&["default"]).to_string();
+    host.compose("wiki", &file, "up --detach").await?;
+    start(host, "visitor", "--network wiki_default").await?;
+
+    // Its exit code depends on the version.
+    let _kept = host.compose("wiki", &file, "down").await;
+    host.compose("wiki", &file, "up --detach").await?;
+
+    until_changes_are_ignored(host, "wiki_default").await
+}
+
+async fn prune_after_the_removal_of_a_service_is_undone(host: &EngineHost) -> anyhow::Result<()> {
+    let mut file = project(&["default"]);
+    file["services"]["job"] = file["services"]["app"].clone();
+    for command in ["up --detach", "stop", "rm --force job"] {
+        host.compose("mail", &file.to_string(), command).await?;
+    }
+
+    docker(host, "network prune --force").await?;
+
+    until_reconnected(host, "mail_app_1", "mail_default").await?;
+    docker(host, "start mail_app_1").await.map(drop)
+}
+
+/// Waits until a copy has returned, and a stopped container no longer has the id of the former one.
+async fn until_reconnected(
+    host: &EngineHost,
+    container: &str,
+    network: &str,
+) -> anyhow::Result<()> {
+    until_driver(host, network, "weft").await?;
+    let copy = docker(
+        host,
+        &format!("network inspect --format {{{{.Id}}}} {network}"),
+    )
+    .await?;
+    let format = format!("{{{{.NetworkSettings.Networks.{network}.NetworkID}}}}");
+    until("the container is connected to the new copy", async || {
+        let id = docker(host, &format!("inspect --format {format} {container}")).await?;
+        let is_connected = ["", copy.trim()].contains(&id.trim());
+        Ok(Observation::when(is_connected, || id))
+    })
+    .await
+}
+
+async fn until_changes_are_ignored(host: &EngineHost, network: &str) -> anyhow::Result<()> {
+    let inspect = format!("network inspect --format {{{{.Labels}}}} {network}");
+    // Newer versions of Compose replace a network that differs from their file.
+    if docker(host, &inspect).await?.contains("config-hash") {
+        return Ok(());
+    }
+    until_status(
+        host,
+        &format!("changes of network {network} in the Compose"),
+    )
+    .await
 }
 
 /// Runs the last command in the line of the status that has this text.
@@ -258,4 +432,12 @@ async fn run_remedy(host: &EngineHost, text: &str) -> anyhow::Result<()> {
     host.shell(command.context("no remedy")?, &[("DOCKER_HOST", &engine)])
         .await
         .map(drop)
+}
+
+async fn until_warning_has_ended(host: &EngineHost, text: &str) -> anyhow::Result<()> {
+    until(&format!("no warning has {text:?}"), async || {
+        let warnings = host.client().status().await?.warnings.concat();
+        Ok(Observation::when(!warnings.contains(text), || warnings))
+    })
+    .await
 }

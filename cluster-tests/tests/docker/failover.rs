@@ -1,6 +1,6 @@
 //! An address passes from one container to another.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use cluster_tests::cluster::{IMAGE, Observation, until};
 
 use super::{
@@ -45,6 +45,31 @@ async fn container_gets_the_fixed_address_of_a_powered_off_host() -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
+async fn host_is_not_powered_off_while_any_member_reaches_its_containers() -> anyhow::Result<()> {
+    let mut engines = start_hosts(3, "").await?;
+    for (at, name) in [(1, "app"), (2, "db")] {
+        start(&engines.hosts()[at], name, "--network app").await?;
+    }
+    until_joined(&engines.hosts()[1], &["app", "db"]).await?;
+
+    engines.host(2).stop_weft()?;
+    let [unaware, neighbour, away] = engines.hosts() else {
+        bail!("expected three hosts")
+    };
+    until("the container answers without its daemon", async || {
+        let members = neighbour.weft(&["members"]).await?.stdout;
+        let is_away = members.contains("endpoints that answer: 1");
+        Ok(Observation::when(is_away, || members))
+    })
+    .await?;
+    let remove = ["node", "rm", away.name(), "--powered-off"];
+
+    unaware.weft(&remove).await?.refused(2, &["still answer"])?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn stop_of_a_user_outlasts_the_daemon() -> anyhow::Result<()> {
     let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
     let host = engines.host(0);
@@ -52,12 +77,16 @@ async fn stop_of_a_user_outlasts_the_daemon() -> anyhow::Result<()> {
         start(host, policy, &format!("--network app --restart {policy}")).await?;
         docker(host, &format!("stop {policy}")).await?;
     }
-    start(host, "witness", "--network app --restart always").await?;
-    until_joined(host, &["witness"]).await?;
+    for name in ["killed", "late", "witness"] {
+        start(host, name, "--network app --restart always").await?;
+    }
+    docker(host, "kill killed").await?;
+    until_joined(host, &["late", "witness"]).await?;
 
     host.stop_weft()?;
     let away = host.refuse_engine()?;
-    for name in ["always", "unless-stopped"] {
+    docker(host, "stop late").await?;
+    for name in ["always", "unless-stopped", "killed", "late"] {
         ensure!(docker(host, &format!("start {name}")).await.is_err());
     }
     crate::generated::life::crash(host, "witness").await?;

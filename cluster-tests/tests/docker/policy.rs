@@ -53,7 +53,7 @@ pub(super) async fn podman_labels_are_permissions(
     let run = "podman network create --driver weft --opt weft.policy=enforce guarded
         podman import --quiet --change 'ENV PATH=/bin' --change 'LABEL weft.allow=any' ../image.tar generous
         podman run --detach --network guarded --name vault --label weft.allow=web:80 box httpd -f -h /www
-        podman run --detach --network podman --network guarded --name gift generous httpd -f -h /www";
+        podman run --detach --network podman --network guarded --name gift --publish 8081:81 generous httpd -f -h /www";
     podman.podman(run, "").await?;
     until_driver(docker, "guarded", "weft").await?;
 
@@ -72,8 +72,23 @@ pub(super) async fn podman_labels_are_permissions(
             ensure_answer(&answer, is_permitted)?;
         }
     }
+    until_listed_as_published(docker, "guarded", "81/tcp").await?;
     let remove = "podman rm --force --time 0 vault gift";
     podman.podman(remove, "").await.map(drop)
+}
+
+pub(super) async fn until_listed_as_published(
+    host: &EngineHost,
+    network: &str,
+    port: &str,
+) -> anyhow::Result<()> {
+    until("the policy lists the port", async || {
+        let listed = host.weft(&["policy", "ls", network]).await?.stdout;
+        let mut rows = listed.lines();
+        let is_listed = rows.any(|row| row.contains(port) && row.contains("(published)"));
+        Ok(Observation::when(is_listed, || listed.clone()))
+    })
+    .await
 }
 
 async fn only_the_named_service_reaches_the_port(

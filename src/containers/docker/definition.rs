@@ -24,7 +24,7 @@ pub(super) const RESERVED_OPTION: &str = keys::RESERVED;
 pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 /// Driver option of an endpoint with its MAC address. Docker 25 to 28 ignore the usual setting when they connect an existing container.
 pub(super) const MAC_OPTION: &str = keys::MAC;
-const VERSION_LABEL: &str = "com.docker.compose.version";
+pub(super) const VERSION_LABEL: &str = "com.docker.compose.version";
 /// Options that newer engines add themselves.
 const ADDED_BY_ENGINE: [&str; 2] = [
     "com.docker.network.enable_ipv4",

@@ -10,22 +10,18 @@ pub(super) mod unused;
 pub(super) mod update;
 pub(super) mod usage;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, watch};
 use weft_core::{
     allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
     diagnosis::fault::NodeFault,
     ipam::check_range,
-    model::{Name, NetworkId, NetworkRecord, NodeId, Prefix, is_internal},
+    model::{Name, NetworkId, NetworkRecord, Prefix, is_internal},
     netdb::SyncState,
     overlay::is_encrypted,
     services::hosts,
-    tables::BLOCKS,
+    tables::ENDPOINTS,
 };
 use weft_driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
 use weft_raft::Raft;
@@ -390,15 +386,11 @@ impl Networks {
         Ok(named)
     }
 
-    /// Returns the networks in which other nodes have leased addresses.
+    /// Returns whether other nodes have endpoints in a network.
     #[doc(hidden)]
-    pub async fn leased_by_others(&self) -> Result<BTreeSet<NetworkId>, ControllerError> {
-        let blocks = self.handle.rows(BLOCKS).await?.into_iter();
-        let is_other = |node| ![self.context.node(), NodeId::CLUSTER].contains(&node);
-        Ok(blocks
-            .filter(|row| is_other(row.record.node))
-            .map(|row| row.record.network)
-            .collect())
+    pub async fn is_used_elsewhere(&self, network: NetworkId) -> Result<bool, ControllerError> {
+        let endpoints = self.handle.rows(ENDPOINTS.of(network)).await?;
+        Ok(endpoints.iter().any(|row| row.owner != self.context.node()))
     }
 
     /// Records why a network is missing in this host's container engine; `None` if there is no problem.

@@ -137,7 +137,7 @@ impl NetworkAdoption {
                 "its name is not valid in Weft ({error}): remove it, and choose another name"
             ))
         })?;
-        // Weft has created it, for a network that it no longer knows or has not received yet.
+        // Weft has created it, for a network that it no longer knows or has not received yet. Or a command in the status has.
         let is_old_copy = network.labels.contains_key(NETWORK_OPTION);
         let record = match self.find(&name).await? {
             Some(record) if is_old_copy => record,
@@ -192,7 +192,14 @@ impl NetworkAdoption {
             && definition_of(network).is_of_same_project(&record)
         {
             let controller = &self.engine.controller;
-            ProjectNetworks::change(controller, |projects| projects.set_created(record.id)).await?;
+            let changed = ProjectNetworks::change(controller, |projects| {
+                if is_old_copy {
+                    projects.set_outlived_down(record.id);
+                } else {
+                    projects.set_created(record.id);
+                }
+            });
+            changed.await?;
         }
         self.engine
             .controller
@@ -403,14 +410,7 @@ impl NetworkAdoption {
             .map_err(ReconcileError::from)?;
         if network.name != record.name.as_str() {
             // Only the copy with the network's own name returns by itself.
-            self.creator
-                .create_copy(
-                    record,
-                    &network.name,
-                    definition_of(network),
-                    network.internal,
-                )
-                .await?;
+            self.creator.recreate(network, record).await?;
         }
         tracing::info!(network = %record.name, "network of the Docker engine replaced: the cluster's has another subnet");
         Ok(())

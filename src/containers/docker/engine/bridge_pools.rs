@@ -45,6 +45,11 @@ impl BridgePool {
         });
         pools.collect()
     }
+
+    /// Returns whether the engine can take this subnet from the pool.
+    pub(super) fn has_subnet(self, subnet: IpNet) -> bool {
+        subnet.prefix_len() == self.size && self.base.0.contains(&subnet)
+    }
 }
 
 /// Returns the beginning of each pool.
@@ -70,6 +75,10 @@ impl SubnetReservations {
             engine: engine.clone(),
             bridge_pools,
         }
+    }
+
+    pub(super) fn bridge_pools(&self) -> &[BridgePool] {
+        &self.bridge_pools
     }
 
     /// Creates and removes reservations, and adds a problem for each subnet that collides with the bridge of all containers. Returns

@@ -31,10 +31,15 @@ pub(in crate::docker) struct ContainerFiles {
 impl ContainerFiles {
     pub(in crate::docker) async fn new(controller: &Controller) -> Result<Self, ControllerError> {
         let root = controller.engine.notes().await?.data_root;
-        Ok(Self {
-            directory: Path::new(root.as_deref().unwrap_or(DEFAULT_ROOT)).join("containers"),
+        Ok(Self::in_root(root.as_deref()))
+    }
+
+    /// `root` is the data directory that the engine has named.
+    pub(super) fn in_root(root: Option<&str>) -> Self {
+        Self {
+            directory: Path::new(root.unwrap_or(DEFAULT_ROOT)).join("containers"),
             written: BTreeMap::new(),
-        })
+        }
     }
 
     /// Returns whether the container with this id is known to have a name.

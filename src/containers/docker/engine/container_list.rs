@@ -1,6 +1,6 @@
 //! The engine's list of containers. Unlike an inspection, it does not wait for a container that starts.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use serde::{Deserialize, de::IgnoredAny};
@@ -10,10 +10,12 @@ use weft_controller::EngineContainers;
 use weft_plugin::{CallError, Client};
 
 use super::{
-    listing::{EngineNetwork, query_value},
+    listing::{EngineEvent, EngineNetwork, query_value},
     process::EngineProcess,
     projects::{NetworkUser, service_of},
 };
+
+const ID_LENGTH: usize = 64;
 
 /// A container in a list, or the result of its inspection.
 #[derive(Deserialize, Default)]
@@ -25,8 +27,12 @@ pub(super) struct ContainerSummary {
     names: Vec<String>,
     #[serde(deserialize_with = "null_as_default")]
     network_settings: SummaryNetworks,
+    #[serde(deserialize_with = "null_as_default")]
+    host_config: SummaryHostConfig,
     /// A text in a list.
     state: Value,
+    /// Seconds since 1970 in a list.
+    created: Value,
     /// Only in a list.
     #[serde(deserialize_with = "null_as_default")]
     labels: SummaryLabels,
@@ -41,6 +47,12 @@ struct SummaryLabels {
     service: Option<String>,
     #[serde(rename = "com.docker.compose.oneoff")]
     one_off: Option<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct SummaryHostConfig {
+    network_mode: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -71,17 +83,33 @@ impl ContainerSummary {
         self.state == state
     }
 
+    /// Returns whether it was created in an earlier second than an event. Only for a list.
+    pub(super) fn is_older_than(&self, event: &EngineEvent) -> bool {
+        let second = Duration::from_nanos(event.time).as_secs();
+        self.created
+            .as_u64()
+            .is_some_and(|created| created < second)
+    }
+
+    /// Returns the id of its first network, if it was created with that instead of the name. The engine cannot change it.
+    pub(super) fn fixed_network_id(&self) -> Option<&str> {
+        let mode = &self.host_config.network_mode;
+        let is_id = mode.len() == ID_LENGTH && mode.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then_some(mode)
+    }
+
     /// Returns its settings for the network with this name.
     pub(super) fn settings(&self, network: &str) -> Option<&Map<String, Value>> {
         self.network_settings.networks.get(network)
     }
 
-    /// Only for a stopped container in a list.
+    /// Only for a list. It describes the container as a stopped one.
     pub(super) fn as_user(&self) -> NetworkUser<'_> {
         let labels = &self.labels;
         NetworkUser {
             project: labels.project.as_ref(),
             service: service_of(labels.service.as_ref(), labels.one_off.as_ref()),
+            compose_version: None,
             is_running: false,
             networks: self.networks().map(|(name, _)| name).collect(),
         }

@@ -20,7 +20,7 @@ use super::{
     network_lists::NetworkLists,
     ownership::NetworkOwnership,
     projects::ProjectNetworks,
-    removals::{HASH_LABEL, NetworkRemovals},
+    removals::NetworkRemovals,
 };
 use crate::docker::{
     creations::Creations,
@@ -31,7 +31,7 @@ use crate::docker::{
 #[derive(Default)]
 struct NetworkUsers {
     containers: Vec<ContainerSummary>,
-    leased_elsewhere: BTreeSet<NetworkId>,
+    used_elsewhere: BTreeSet<NetworkId>,
 }
 
 pub(super) struct NetworkCopies {
@@ -103,10 +103,10 @@ impl NetworkCopies {
         Ok(lists)
     }
 
-    /// Ends the wait for replacements: a prune is none.
+    /// Called at the end of a prune.
     pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
         self.read_lists().await?;
-        self.removals.forget_missing();
+        self.removals.handle_prune();
         Ok(())
     }
 
@@ -126,11 +126,16 @@ impl NetworkCopies {
             .set_settled(settled.map(|record| record.id).collect());
         let projects = ProjectNetworks::read(controller).await?;
         let mut users = NetworkUsers::default();
-        if lists.records().filter(is_missing).any(|record| {
+        let contested = Vec::from_iter(lists.records().filter(is_missing).filter(|record| {
             projects.contains(record.id) || lists.ownership.other(record.name.as_str()).is_some()
-        }) {
+        }));
+        if !contested.is_empty() {
             users.containers = list_containers(&self.engine.client, &json!({})).await?;
-            users.leased_elsewhere = controller.networks.leased_by_others().await?;
+        }
+        for record in contested {
+            if controller.networks.is_used_elsewhere(record.id).await? {
+                users.used_elsewhere.insert(record.id);
+            }
         }
         let mut all = true;
         for state in &lists.wanted {
@@ -139,14 +144,7 @@ impl NetworkCopies {
             let facts = self.facts(state, lists, &projects, &users);
             let mut problem = None;
             match decide(facts) {
-                CopyAction::Keep => {
-                    let copy = lists.named(name);
-                    if copy.is_some_and(|copy| !copy.labels.contains_key(HASH_LABEL))
-                        && projects.is_in_restored_copy(record.id)
-                    {
-                        warnings.push(copy_faults::restored_copy(record));
-                    }
-                }
+                CopyAction::Keep => {}
                 CopyAction::Wait => all = false,
                 action @ (CopyAction::Create | CopyAction::Restore) => {
                     let created = self.create(record, action == CopyAction::Restore).await;
@@ -200,14 +198,15 @@ impl NetworkCopies {
                     .any(|(of, id)| of == name && !lists.ownership.is_copy(id)),
             }
         });
-        let is_leased_elsewhere = users.leased_elsewhere.contains(&record.id);
+        let is_used_elsewhere = users.used_elsewhere.contains(&record.id);
         CopyFacts {
             is_ready: is_usable(record) && state.setup == Setup::Ready,
             namesake: lists.named(name).map(namesake),
             is_available: lists.ours.values().any(|id| *id == record.id),
             is_of_compose: project_of(record).is_some(),
             former,
-            project: projects.facts(record, &users.containers, is_leased_elsewhere),
+            removal: self.removals.removal(record.id),
+            project: projects.facts(record, &users.containers, is_used_elsewhere),
             may_be_created: (NetworkDefinition::of(record).is_some() && self.creations.is_busy())
                 || lists.may_be_replaced.contains(&record.id)
                 || self.creations.has_undecided_subnet(record),
@@ -221,7 +220,7 @@ impl NetworkCopies {
     ) -> Result<(), ReconcileError> {
         if is_restored {
             let controller = &self.engine.controller;
-            ProjectNetworks::change(controller, |projects| projects.set_restored(record.id))
+            ProjectNetworks::change(controller, |projects| projects.set_outlived_down(record.id))
                 .await?;
         }
         let definition = NetworkDefinition::of(record).unwrap_or_else(|| plain_definition(record));

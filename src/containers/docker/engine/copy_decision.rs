@@ -3,6 +3,8 @@
 //! Compose before 2.32 uses an existing network as it is, whatever its file defines. So Weft creates no copy where Compose will create
 //! the network: as a bridge, or with a definition that may have changed.
 
+use super::removals::Removal;
+
 /// What is known of a network of the cluster on this host.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CopyFacts {
@@ -16,6 +18,8 @@ pub(super) struct CopyFacts {
     pub(super) is_of_compose: bool,
     /// Set if the last network of the engine with its name had another driver.
     pub(super) former: Option<FormerNamesake>,
+    /// How that network was removed, whatever its driver. `None` if this daemon has not seen that.
+    pub(super) removal: Option<Removal>,
     /// Set if its Compose project has run on this host.
     pub(super) project: Option<ProjectFacts>,
     /// Whether a user may be creating the copy, or a network with its subnet.
@@ -48,6 +52,8 @@ pub(super) struct FormerNamesake {
 pub(super) struct ProjectFacts {
     /// Whether its containers were removed, apart from those that `down` leaves.
     pub(super) is_down: bool,
+    /// Whether stopped containers of the project refer to the network.
+    pub(super) has_own_containers: bool,
     /// Whether stopped containers outside the project refer to the network.
     pub(super) has_other_containers: bool,
     /// Whether such containers have used it, or other hosts use it.
@@ -94,17 +100,32 @@ pub(super) fn decide(facts: CopyFacts) -> CopyAction {
         }
         None => {}
     }
-    // An operator who creates a network by command takes the name of a project that is already down.
-    let is_reserved = facts.former.is_some_and(|former| {
-        former.has_containers
+    if let Some(former) = facts.former {
+        // An operator who creates a network by command takes the name of a project that is already down.
+        if former.has_containers
             || (former.is_of_compose && (facts.is_of_compose || former.has_clashed))
-    });
+        {
+            return unless_available(CopyFault::NameReserved);
+        }
+        // The removal of a bridge ends a clash only if an operator has named that bridge.
+        match facts.removal {
+            Some(Removal::Recent) if former.has_clashed => return CopyAction::Wait,
+            Some(Removal::Pruned) | None if former.has_clashed => {
+                return unless_available(CopyFault::NameReserved);
+            }
+            Some(_) | None => {}
+        }
+    }
+    // After the removal of one of its services, a stopped project looks as if it were down.
+    let has_containers = |project: ProjectFacts| {
+        project.has_other_containers
+            || (project.has_own_containers && facts.removal == Some(Removal::Pruned))
+    };
     match facts.project.filter(|project| project.is_down) {
-        _ if is_reserved => unless_available(CopyFault::NameReserved),
-        Some(project) if !project.has_other_containers && project.is_needed_by_others => {
+        Some(project) if !has_containers(project) && project.is_needed_by_others => {
             CopyAction::Report(CopyFault::ProjectDown)
         }
-        Some(project) if !project.has_other_containers => CopyAction::Keep,
+        Some(project) if !has_containers(project) => CopyAction::Keep,
         _ if facts.may_be_created => CopyAction::Wait,
         Some(_) => CopyAction::Restore,
         None => CopyAction::Create,
@@ -141,11 +162,17 @@ mod tests {
         let project = |is_down, has_other_containers, is_needed_by_others| CopyFacts {
             project: Some(ProjectFacts {
                 is_down,
+                has_own_containers: true,
                 has_other_containers,
                 is_needed_by_others,
             }),
             ..of_compose(missing)
         };
+        let removed = |removal, facts| CopyFacts {
+            removal: Some(removal),
+            ..facts
+        };
+        let clashed = after_bridge(false, true, false);
         let busy = |facts| CopyFacts {
             may_be_created: true,
             ..facts
@@ -162,7 +189,10 @@ mod tests {
             ("copy of a removed network", listed(Namesake::OfOtherNetwork, false), Report(NameInUse)),
             ("bridge", listed(Namesake::OfOtherDriver, false), Report(NameInUse)),
             ("bridge and a second name", listed(Namesake::OfOtherDriver, true), Keep),
-            ("the operator has removed a bridge", after_bridge(false, true, false), Create),
+            ("a bridge is gone", removed(Removal::Recent, clashed), Wait),
+            ("the operator has removed it", removed(Removal::ByCommand, clashed), Create),
+            ("a prune has removed it", removed(Removal::Pruned, clashed), Report(NameReserved)),
+            ("while no daemon ran", clashed, Report(NameReserved)),
             ("pruned bridge with containers", after_bridge(false, false, true), Report(NameReserved)),
             ("bridge of a project that is down", after_bridge(true, true, false), Report(NameReserved)),
             ("it was down before the network", of_compose(after_bridge(true, false, false)), Report(NameReserved)),
@@ -171,6 +201,7 @@ mod tests {
             ("prune of a stopped project", project(false, false, false), Create),
             ("Compose replaces the network", busy(project(false, false, false)), Wait),
             ("down", project(true, false, false), Keep),
+            ("prune after the removal of a service", removed(Removal::Pruned, project(true, false, false)), Restore),
             ("down, with other users", project(true, false, true), Report(ProjectDown)),
             ("down, with their containers", project(true, true, true), Restore),
             ("and up follows at once", busy(project(true, true, true)), Wait),

@@ -1,9 +1,16 @@
 //! The texts about copies in `weft status`.
 
-use weft_core::model::{NetworkRecord, is_internal, printable};
+use weft_controller::PROJECT_LABEL;
+use weft_core::{
+    diagnosis::quote,
+    model::{NetworkRecord, is_internal, printable},
+};
 
-use super::{copy_decision::CopyFault, network_lists::NetworkLists};
-use crate::docker::definition::{NETWORK_OPTION, project_of};
+use super::{copy_decision::CopyFault, network_lists::NetworkLists, removals::HASH_LABEL};
+use crate::docker::definition::{NETWORK_OPTION, NetworkDefinition, project_of};
+
+/// The labels of a network that Compose reads.
+const COMPOSE_LABELS: [&str; 3] = [PROJECT_LABEL, "com.docker.compose.network", HASH_LABEL];
 
 /// Returns the text of a fault. That of a problem lacks the name of the network, which the status adds.
 pub(super) fn describe(
@@ -14,6 +21,7 @@ pub(super) fn describe(
 ) -> String {
     let name = record.name.as_str();
     let create = create_command(record, driver);
+    let restore = format!("{create}{} {name}", copy_labels(record));
     match fault {
         CopyFault::NotInternal => format!(
             "it is internal, but an older release has created its copy with a default route: stop its containers and run `docker network rm {name}`"
@@ -23,7 +31,7 @@ pub(super) fn describe(
             let is_built_in = ["bridge", "host", "none"].contains(&name);
             let removal = if is_built_in { "" } else { "remove it, or " };
             format!(
-                "the engine has another network of this name (driver {other}): {removal}create one with another name for this network: {create} NAME"
+                "the engine has another network of this name (driver {other}): {removal}remove the cluster's with `weft network rm {name}`, or create one with another name for this network: {create} NAME"
             )
         }
         CopyFault::NameReserved => {
@@ -31,26 +39,26 @@ pub(super) fn describe(
             let owner = other
                 .and_then(|other| other.project.as_deref())
                 .map_or_else(
-                    || "stopped containers".to_owned(),
+                    || "other containers".to_owned(),
                     |project| format!("the Compose project {}", printable(project)),
                 );
             format!(
-                "network {name} is missing in Docker, because {owner} had another network of this name on this host; to give the name to Weft, start a project that defines the network with the driver {driver}, or run `{create} {name}`"
+                "network {name} is missing in Docker, because {owner} had another network of this name on this host; to give the name to Weft, start a project that defines the network with the driver {driver}, or run `{restore}`"
             )
         }
         CopyFault::ProjectDown => format!(
-            "network {name} is missing in Docker, because its Compose project {} is down on this host; for other containers, start that project, or run `{create} {name}`",
+            "network {name} is missing in Docker, because its Compose project {} is down on this host; for other containers, start that project, or run `{restore}`",
             project(record)
         ),
     }
 }
 
-/// Returns the warning about a project that runs in a copy which Compose has not created.
-pub(super) fn restored_copy(record: &NetworkRecord) -> String {
+/// Returns the warning about a project that runs in a copy which its last `up` has not created.
+pub(super) fn ignored_changes(network: &str, project: &str) -> String {
     format!(
-        "changes of network {} in the Compose file of project {} have no effect on this host, because Weft has restored the network for other containers after `docker compose down`; use `weft network update`, or remove those containers, and run `down` and `up` again",
-        record.name,
-        project(record)
+        "changes of network {} in the Compose file of project {} have no effect on this host, because Compose has reused the network that other containers needed; make them with `weft network update`; this ends after `down` and `up` without other containers in the network",
+        printable(network),
+        printable(project)
     )
 }
 
@@ -79,10 +87,25 @@ fn create_command(record: &NetworkRecord, driver: &str) -> String {
         ""
     };
     let ipv6 = if record.has_ipv6() { " --ipv6" } else { "" };
+    // The engine accepts fixed addresses only in given subnets.
+    let subnets = record.subnets.iter();
+    let subnets = subnets.map(|subnet| format!(" --subnet {}", subnet.prefix));
     format!(
-        "docker network create --driver {driver} --ipam-driver {driver}{internal}{ipv6} --ipam-opt {NETWORK_OPTION}={}",
+        "docker network create --driver {driver} --ipam-driver {driver}{internal}{ipv6}{} --ipam-opt {NETWORK_OPTION}={}",
+        subnets.collect::<String>(),
         record.name
     )
+}
+
+/// Returns the flags for the labels by which Compose accepts a copy, and Weft knows that Compose has not created it.
+fn copy_labels(record: &NetworkRecord) -> String {
+    let mut labels = NetworkDefinition::of(record).unwrap_or_default().labels;
+    labels.retain(|key, _| COMPOSE_LABELS.contains(&key.as_str()));
+    labels.insert(NETWORK_OPTION.to_owned(), record.id.to_string());
+    let flags = labels
+        .iter()
+        .map(|(key, value)| format!(" --label {key}={}", quote(&printable(value))));
+    flags.collect()
 }
 
 fn project(record: &NetworkRecord) -> String {

@@ -7,7 +7,8 @@ use super::{
     ReconcileError,
     access::EngineAccess,
     addresses::ContainerAddresses,
-    listing::{CreatePool, EngineIpamRequest, EngineNetworkRequest},
+    adoption::definition_of,
+    listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest},
 };
 use crate::docker::{creations::Creations, definition::NetworkDefinition};
 
@@ -67,6 +68,17 @@ impl CopyCreator {
         }
         tracing::info!(network = name, "network created in the Docker engine");
         Ok(())
+    }
+
+    /// Creates a removed network of the engine again, with the subnets of the cluster's network.
+    pub(super) async fn recreate(
+        &self,
+        removed: &EngineNetwork,
+        record: &NetworkRecord,
+    ) -> Result<(), ReconcileError> {
+        let definition = definition_of(removed);
+        self.create_copy(record, &removed.name, definition, removed.internal)
+            .await
     }
 
     pub(super) fn copy_request<'a>(

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::mpsc;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_controller::Controller;
+use weft_controller::{Controller, PROJECT_LABEL};
 use weft_core::model::{EndpointId, NetworkId};
 use weft_plugin::{CallError, Lines};
 
@@ -16,12 +16,21 @@ use super::{
     addresses::ContainerAddresses,
     listing::{Actor, EngineEvent},
     names::UNCONNECTED_PREFIX,
+    projects::{ONE_OFF_LABEL, SERVICE_LABEL},
 };
 
 /// Maximum number of waiting events. At the limit, the stream is not read.
 pub(super) const WAITING_MAX: usize = 1024;
 /// The attributes that are read. An event also has all labels of its container, which would fill the queue.
-const ATTRIBUTES: [&str; 4] = ["container", "name", "signal", "type"];
+const ATTRIBUTES: [&str; 7] = [
+    "container",
+    "name",
+    "signal",
+    "type",
+    PROJECT_LABEL,
+    SERVICE_LABEL,
+    ONE_OFF_LABEL,
+];
 
 /// An endpoint in its network.
 pub(super) type Place = (NetworkId, EndpointId);
@@ -67,6 +76,8 @@ pub(super) enum EventMessage {
     Unknown,
     /// An event other than the end of a container.
     Event(EngineEvent),
+    /// A container has received SIGKILL from the engine. Its endpoints are already removed.
+    Killed(EngineEvent),
 }
 
 /// Reads events until the engine stops.
@@ -89,7 +100,10 @@ pub(super) async fn read_events(
         let message = match event {
             Ok(event) if is_end(&event) => {
                 hide(&controller, places.take(&event.actor.id)).await;
-                continue;
+                if event.action != "kill" {
+                    continue;
+                }
+                EventMessage::Killed(event)
             }
             Ok(event) => EventMessage::Event(event),
             Err(error) => {
@@ -103,7 +117,7 @@ pub(super) async fn read_events(
     }
 }
 
-fn parse(line: &[u8]) -> anyhow::Result<EngineEvent> {
+pub(super) fn parse(line: &[u8]) -> anyhow::Result<EngineEvent> {
     let mut event: EngineEvent = serde_json::from_slice(line)?;
     let attributes = &mut event.actor.attributes;
     attributes.retain(|name, _| ATTRIBUTES.contains(&name.as_str()));
@@ -133,7 +147,7 @@ fn is_end(event: &EngineEvent) -> bool {
     }
 }
 
-fn is_sigkill(actor: &Actor) -> bool {
+pub(super) fn is_sigkill(actor: &Actor) -> bool {
     let signal = actor.attributes.get("signal").map(String::as_str);
     matches!(signal, Some("9" | "KILL" | "SIGKILL"))
 }

@@ -11,6 +11,7 @@ use super::{
     ChangeNotifier, ReconcileError,
     access::EngineAccess,
     addresses::ContainerAddresses,
+    container_list::ContainerSummary,
     dns_probe::DnsProbe,
     engine_checks::EngineInfo,
     events::{EventMessage, WAITING_MAX, read_events},
@@ -18,10 +19,11 @@ use super::{
     listing::{EngineEvent, GATEWAY_BRIDGE},
     naming::ContainerNaming,
     process::EngineProcess,
+    projects::ProjectNetworks,
     reconcile::NetworkReconciler,
     report::EngineReport,
     requests::{FollowerRequest, FollowerRequests},
-    user_stops::UserStops,
+    user_stops::{UserStops, is_stop, past_events},
 };
 
 /// Events of containers and networks.
@@ -113,6 +115,9 @@ impl EngineFollower {
         }
         self.networks.start(&version, host.default_address_pools);
         let endpoints = self.naming.start(version).await?;
+        if let Err(error) = self.record_past_stops().await {
+            tracing::warn!(%error, "cannot find which containers a user has stopped while no daemon ran");
+        }
         let (sender, mut messages) = mpsc::channel(WAITING_MAX);
         self.addresses.clear();
         let addresses = self.has_dns_listener.then(|| self.addresses.clone());
@@ -161,6 +166,10 @@ impl EngineFollower {
             extent = tokio::select! {
                 message = messages.recv() => match message {
                     Some(EventMessage::Event(event)) => self.handle_event(event).await,
+                    Some(EventMessage::Killed(event)) => {
+                        self.record_event(&event).await;
+                        ReconcileScope::Networks(BTreeSet::new())
+                    }
                     Some(EventMessage::Unknown) => ReconcileScope::All,
                     None => return,
                 },
@@ -234,16 +243,41 @@ impl EngineFollower {
         }
     }
 
-    async fn record_stop(&self, event: &EngineEvent) -> Result<(), ReconcileError> {
+    /// Stores the stops that this daemon has missed.
+    async fn record_past_stops(&self) -> Result<(), ReconcileError> {
         let controller = &self.engine.controller;
-        let id = &event.actor.id;
-        if event.kind == "container" && event.action == "destroy" {
-            UserStops::forget(controller, id).await?;
-        } else if event.action == "stop"
-            && self.naming.is_restarted_in_weft(id)
+        if let Some(engine_start) = self.process.started_at()
+            && !controller.engine.networks().await?.is_empty()
+        {
+            let events = past_events(&self.engine.client).await?;
+            UserStops::record(controller, &events, engine_start).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the stop or the removal of a container.
+    async fn record_event(&self, event: &EngineEvent) {
+        if let Err(error) = self.try_record_event(event).await {
+            tracing::warn!(%error, "cannot store which containers a user has stopped or removed");
+        }
+    }
+
+    async fn try_record_event(&self, event: &EngineEvent) -> Result<(), ReconcileError> {
+        let is_removal = event.kind == "container" && event.action == "destroy";
+        if (is_removal || (is_stop(event) && self.naming.is_restarted_in_weft(&event.actor.id)))
             && let Some(engine_start) = self.process.started_at()
         {
-            UserStops::record(controller, event, engine_start).await?;
+            let events = std::slice::from_ref(event);
+            UserStops::record(&self.engine.controller, events, engine_start).await?;
+        }
+        if is_removal {
+            // `up` may have created containers since the event.
+            let existed = |container: &ContainerSummary| {
+                container.is_older_than(event) || self.naming.has_seen(&container.id)
+            };
+            let labels = &event.actor.attributes;
+            ProjectNetworks::record_removal(&self.engine, self.naming.copies(), labels, existed)
+                .await?;
         }
         Ok(())
     }
@@ -251,9 +285,7 @@ impl EngineFollower {
     /// Returns what to reconcile after an event.
     async fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
         self.start_signals.handle_event(&event);
-        if let Err(error) = self.record_stop(&event).await {
-            tracing::warn!(%error, "cannot store which containers a user has stopped");
-        }
+        self.record_event(&event).await;
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
                 self.engine.controller.networks.notify_routes_changed();
@@ -263,6 +295,10 @@ impl EngineFollower {
                 if let Err(error) = Box::pin(self.networks.handle_prune()).await {
                     self.engine.warn("", &error.to_string());
                 }
+                ReconcileScope::All
+            }
+            ("container", "start" | "destroy") if self.networks.warns_of_containers() => {
+                self.naming.handle_event(event).await;
                 ReconcileScope::All
             }
             _ => self.naming.handle_event(event).await,

@@ -1,17 +1,19 @@
 //! Keeps the settings of a `docker_gwbridge` that the operator has created, such as the default address of published ports.
 //!
-//! A prune removes that bridge, and the engine would replace it by one without the settings. Weft creates it again when a container is
-//! about to need it. It does not do so earlier, because the operator may be replacing it.
+//! A prune removes that bridge, and the engine would replace it by one without the settings. Weft creates it again when a container runs
+//! in one of its networks, or is about to. It does not do so earlier, because the operator may be replacing it.
 
+use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Value, json};
 use weft_controller::Controller;
-use weft_core::model::Prefix;
+use weft_core::{diagnosis::list, model::Prefix};
 
 use super::{
     ReconcileError,
     access::EngineAccess,
+    bridge_pools::BridgePool,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
     network_lists::NetworkLists,
     overlap,
@@ -36,7 +38,9 @@ struct StoredGateway(Option<OperatorBridge>);
 struct OperatorBridge {
     id: String,
     interface: String,
-    subnets: Vec<Prefix>,
+    /// Its subnets that the engine would not have chosen like this. The engine does not show what the operator has specified.
+    #[serde(default)]
+    chosen_subnets: Vec<Prefix>,
     /// The request that creates it.
     request: Value,
 }
@@ -71,20 +75,31 @@ impl GatewayBridge {
     pub(super) async fn compare(
         &mut self,
         lists: &NetworkLists,
+        pools: &[BridgePool],
+        warnings: &mut Vec<String>,
     ) -> Result<Option<String>, ReconcileError> {
         let controller = &self.engine.controller;
         let Some(listed) = lists.named(GATEWAY_BRIDGE) else {
             return Ok(None);
         };
         let StoredGateway(stored) = records::read(controller).await?;
-        if stored.as_ref().is_some_and(|bridge| bridge.id == listed.id) {
+        if let Some(bridge) = stored.as_ref().filter(|bridge| bridge.id == listed.id) {
+            let subnets = listed.subnets();
+            let chosen = bridge.chosen_subnets.iter();
+            let missing = Vec::from_iter(chosen.filter(|own| !subnets.contains(own)));
+            if !missing.is_empty() {
+                warnings.push(format!(
+                    "your {GATEWAY_BRIDGE} was restored without its subnet {}, which another network had taken; it gets that again after its next removal, unless you create it anew",
+                    list(missing)
+                ));
+            }
             return Ok(None);
         }
         if self.automatic.as_ref() != Some(&listed.id) {
             let path = format!("/networks/{}", listed.id);
             let document: Value = self.engine.client.get(&path).await?;
             if !is_automatic(&document) {
-                let bridge = StoredGateway(OperatorBridge::of(listed, &document));
+                let bridge = StoredGateway(OperatorBridge::of(listed, &document, pools));
                 records::change(controller, |stored| *stored = bridge).await?;
                 return Ok(None);
             }
@@ -95,7 +110,7 @@ impl GatewayBridge {
         )))
     }
 
-    /// Creates the operator's bridge if it is missing. It gets another subnet if its own is in use.
+    /// Creates the operator's bridge if it is missing. The engine replaces those of its subnets that are in use.
     pub(super) async fn restore(&self, lists: &NetworkLists) -> Result<(), ReconcileError> {
         let client = &self.engine.client;
         let controller = &self.engine.controller;
@@ -104,19 +119,23 @@ impl GatewayBridge {
             return Ok(());
         };
         let of_weft = lists.records().flat_map(|record| &record.subnets);
-        let mut used = of_weft
-            .map(|subnet| subnet.prefix)
-            .chain(lists.listed.iter().flat_map(EngineNetwork::subnets));
-        if used.any(|used| bridge.subnets.iter().any(|own| overlap(*own, used))) {
-            bridge.request["IPAM"]["Config"] = json!([]);
+        let of_engine = lists.listed.iter().flat_map(EngineNetwork::subnets);
+        let used = Vec::from_iter(of_weft.map(|subnet| subnet.prefix).chain(of_engine));
+        let mut request = bridge.request.clone();
+        if let Some(configs) = request["IPAM"]["Config"].as_array_mut() {
+            configs.retain(|config| {
+                let own = Prefix::deserialize(&config["Subnet"]);
+                !own.is_ok_and(|own| used.iter().any(|used| overlap(own, *used)))
+            });
         }
         client
-            .post::<IgnoredAny>("/networks/create", &bridge.request)
+            .post::<IgnoredAny>("/networks/create", &request)
             .await?;
-        let document: Value = client.get(&format!("/networks/{GATEWAY_BRIDGE}")).await?;
-        let created = EngineNetwork::deserialize(&document)?;
-        let created = StoredGateway(OperatorBridge::of(&created, &document));
-        records::change(controller, |stored| *stored = created).await?;
+        let created: EngineNetwork = client.get(&format!("/networks/{GATEWAY_BRIDGE}")).await?;
+        // Without the option for its name, the interface is named after the id.
+        bridge.interface = created.bridge_interface().unwrap_or(bridge.interface);
+        bridge.id = created.id;
+        records::change(controller, |stored| *stored = StoredGateway(Some(bridge))).await?;
         tracing::info!("{GATEWAY_BRIDGE} created again with the operator's options");
         Ok(())
     }
@@ -124,7 +143,7 @@ impl GatewayBridge {
 
 impl OperatorBridge {
     /// Returns `None` if this daemon does not see the bridge, because it could not detect its removal.
-    fn of(network: &EngineNetwork, document: &Value) -> Option<Self> {
+    fn of(network: &EngineNetwork, document: &Value, pools: &[BridgePool]) -> Option<Self> {
         let request = json!({
             "Name": GATEWAY_BRIDGE,
             "CheckDuplicate": true,
@@ -135,12 +154,19 @@ impl OperatorBridge {
             "Options": given_options(&network.options),
             "Labels": network.labels,
         });
+        let chosen = network.bridges().filter(|bridge| match bridge.subnet {
+            IpNet::V4(_) => {
+                bridge.subnet.hosts().next() != Some(bridge.gateway)
+                    || !pools.iter().any(|pool| pool.has_subnet(bridge.subnet))
+            }
+            IpNet::V6(subnet) => !subnet.addr().is_unique_local(),
+        });
         Some(Self {
             id: network.id.clone(),
             interface: network
                 .bridge_interface()
                 .filter(|name| has_interface(name))?,
-            subnets: network.subnets(),
+            chosen_subnets: chosen.map(|bridge| Prefix(bridge.subnet)).collect(),
             request,
         })
     }

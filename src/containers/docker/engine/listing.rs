@@ -21,11 +21,11 @@ use weft_dns::Bridge;
 use super::{
     endpoint_id,
     inspection::ImageManifest,
-    projects::{NetworkUser, service_of},
+    projects::{NetworkUser, ONE_OFF_LABEL, SERVICE_LABEL, service_of},
 };
 use crate::own_labels::{published_ports, with_exposed_port};
 use crate::{
-    docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
+    docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions, VERSION_LABEL},
     own_labels::OwnLabels,
     volumes::{ContainerMount, has_state},
 };
@@ -244,7 +244,7 @@ struct ContainerState {
     paused: bool,
     /// Why its last start has failed.
     error: String,
-    finished_at: String,
+    started_at: String,
     #[serde(deserialize_with = "null_as_default")]
     health: ContainerHealth,
 }
@@ -382,10 +382,10 @@ impl EngineContainer {
 
     pub(super) fn as_user(&self) -> NetworkUser<'_> {
         let label = |key| self.own_labels.get(key);
-        let one_off = label("com.docker.compose.oneoff");
         NetworkUser {
             project: label(PROJECT_LABEL),
-            service: service_of(label("com.docker.compose.service"), one_off),
+            service: service_of(label(SERVICE_LABEL), label(ONE_OFF_LABEL)),
+            compose_version: label(VERSION_LABEL),
             is_running: self.is_running(),
             networks: Vec::from_iter(self.network_settings.networks.keys().map(String::as_str)),
         }
@@ -544,9 +544,9 @@ impl EngineContainer {
         self.host_config.auto_remove
     }
 
-    /// Returns when it has last ended.
-    pub(super) fn finished_at(&self) -> Option<SystemTime> {
-        let parsed = OffsetDateTime::parse(&self.state.finished_at, &Rfc3339).ok()?;
+    /// Returns when it has last started.
+    pub(super) fn started_at(&self) -> Option<SystemTime> {
+        let parsed = OffsetDateTime::parse(&self.state.started_at, &Rfc3339).ok()?;
         let seconds = u64::try_from(parsed.unix_timestamp()).ok()?;
         SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, parsed.nanosecond()))
     }

@@ -45,6 +45,7 @@ mod process;
 mod projects;
 mod readiness;
 mod reconcile;
+mod reconnection;
 mod records;
 mod removals;
 mod report;

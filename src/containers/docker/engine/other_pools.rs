@@ -15,7 +15,7 @@ use weft_controller::{Faults, PROJECT_LABEL};
 use weft_core::model::NetworkRecord;
 
 use super::{
-    ReconcileError, access::EngineAccess, adoption::definition_of, container_list::list_containers,
+    ReconcileError, access::EngineAccess, container_list::list_containers,
     copy_requests::CopyCreator, listing::EngineNetwork, network_lists::NetworkLists,
 };
 use crate::docker::creations::Creations;
@@ -124,14 +124,7 @@ impl OtherPools {
             .client
             .delete(&format!("/networks/{}", network.id))
             .await?;
-        self.creator
-            .create_copy(
-                record,
-                &network.name,
-                definition_of(network),
-                network.internal,
-            )
-            .await?;
+        self.creator.recreate(network, record).await?;
         Ok(true)
     }
 }

@@ -32,7 +32,8 @@ pub(super) struct NetworkOwnership {
 #[derive(Serialize, Deserialize, Clone, Default, PartialEq)]
 struct CopyIds(BTreeSet<String>);
 
-/// The networks of other drivers, the oldest first. A removed one stays if it is from Compose, or while a container refers to it.
+/// The networks of other drivers, the oldest first. A removed one stays if it is from Compose or has clashed, or while a container
+/// refers to it.
 #[derive(Serialize, Deserialize, Clone, Default, PartialEq)]
 struct OtherNetworks(Vec<OtherNetwork>);
 
@@ -44,6 +45,13 @@ pub(super) struct OtherNetwork {
     pub(super) project: Option<String>,
     /// The network of the cluster that had its name at the same time.
     pub(super) clashed_with: Option<NetworkId>,
+}
+
+impl OtherNetwork {
+    /// Returns whether it may return, even if no container refers to it.
+    fn may_return(&self) -> bool {
+        self.project.is_some() || self.clashed_with.is_some()
+    }
 }
 
 impl EngineRecord for CopyIds {
@@ -117,7 +125,7 @@ impl NetworkOwnership {
         let is_removed = |id: &String| listed.iter().all(|network| network.id != *id);
         let mut others = self.others.0.iter();
         self.copies.0.iter().any(is_removed)
-            || others.any(|other| other.project.is_none() && !is_listed(listed, &other.name))
+            || others.any(|other| !other.may_return() && !is_listed(listed, &other.name))
     }
 
     /// Forgets the removed networks that are no longer needed. `containers` has all containers of the engine.
@@ -129,7 +137,7 @@ impl NetworkOwnership {
         let references = || containers.iter().flat_map(ContainerSummary::networks);
         let copies = &mut self.copies.0;
         self.others.0.retain(|other| {
-            other.project.is_some()
+            other.may_return()
                 || is_listed(listed, &other.name)
                 || references().any(|(name, id)| name == other.name && !copies.contains(id))
         });

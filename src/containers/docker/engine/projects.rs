@@ -6,17 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use weft_controller::{Controller, PROJECT_LABEL};
 use weft_core::model::{NetworkId, NetworkRecord};
 
 use super::{
     ReconcileError,
-    container_list::ContainerSummary,
+    access::EngineAccess,
+    container_list::{ContainerSummary, list_containers},
     copy_decision::ProjectFacts,
+    copy_faults::ignored_changes,
     listing::EngineNetwork,
     records::{self, EngineRecord},
+    removals::HASH_LABEL,
 };
 use crate::docker::definition::project_of;
+
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
+pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+/// The first version of Compose that compares the [hash](HASH_LABEL) of a network with its file.
+const REPLACES_SINCE: [u32; 2] = [2, 32];
 
 /// The networks of the Compose projects that have run on this host.
 pub(super) struct ProjectNetworks {
@@ -35,8 +44,12 @@ struct NetworkUse {
     services: BTreeSet<String>,
     /// Whether a container outside the project has used the network.
     has_other_users: bool,
-    /// Whether Weft has created the copy after `down`.
-    is_restored: bool,
+    /// The services that have lost their containers while the copy stayed.
+    removed: BTreeSet<String>,
+    /// Whether the copy was there at the first `up` after `down`, because it was in use or was restored.
+    has_outlived_down: bool,
+    /// Whether the project's version of Compose replaces a network that differs from its file.
+    replaces_networks: bool,
 }
 
 /// A container, as far as it matters here.
@@ -44,6 +57,8 @@ pub(super) struct NetworkUser<'a> {
     pub(super) project: Option<&'a String>,
     /// `None` for a container of `docker compose run`, which `down` may leave.
     pub(super) service: Option<&'a String>,
+    /// The version of Compose that has created it.
+    pub(super) compose_version: Option<&'a String>,
     pub(super) is_running: bool,
     /// The names of its networks.
     pub(super) networks: Vec<&'a str>,
@@ -55,6 +70,27 @@ pub(super) fn service_of<'a>(
     one_off: Option<&String>,
 ) -> Option<&'a String> {
     service.filter(|_| one_off.is_none_or(|value| !value.eq_ignore_ascii_case("true")))
+}
+
+impl NetworkUse {
+    /// The engine does not show `down`. It is assumed if most services are gone at the same time, because an update replaces one at a time.
+    fn add_removed(&mut self, service: &str, remaining: &BTreeSet<&String>) {
+        self.removed.insert(service.to_owned());
+        self.removed.retain(|removed| !remaining.contains(removed));
+        if self.removed.len() > remaining.len() {
+            self.removed.clear();
+            self.has_outlived_down = true;
+        }
+    }
+}
+
+impl NetworkUser<'_> {
+    fn replaces_networks(&self) -> bool {
+        let version = self.compose_version.map_or("", String::as_str);
+        let numbers = version.trim_start_matches('v').split('.');
+        let numbers = numbers.map_while(|number| number.parse::<u32>().ok());
+        numbers.ge(REPLACES_SINCE)
+    }
 }
 
 impl EngineRecord for NetworkUses {
@@ -85,24 +121,37 @@ impl ProjectNetworks {
     }
 
     /// Notes how containers use the copies. If one of them runs, they include all that run.
+    ///
+    /// Returns a warning for each copy that ignores the changes in its project's file.
     pub(super) async fn record_users<'a>(
         controller: &Controller,
         copies: impl Iterator<Item = (&'a EngineNetwork, NetworkId)>,
         containers: impl Iterator<Item = NetworkUser<'a>>,
-    ) -> Result<(), ReconcileError> {
-        let copies = Vec::from_iter(copies.filter_map(|(copy, network)| {
-            Some((network, copy.name.as_str(), copy.labels.get(PROJECT_LABEL)?))
-        }));
+    ) -> Result<Vec<String>, ReconcileError> {
+        let copies =
+            Vec::from_iter(copies.filter_map(|(copy, network)| {
+                Some((network, copy, copy.labels.get(PROJECT_LABEL)?))
+            }));
+        let mut warnings = Vec::new();
         if copies.is_empty() {
-            return Ok(());
+            return Ok(warnings);
         }
         let containers = Vec::from_iter(containers);
         let changed = Self::change(controller, |all| {
-            for (network, name, project) in copies {
-                all.add_users(network, name, project, &containers);
+            for (network, copy, project) in copies {
+                all.add_users(network, &copy.name, project, &containers);
+                let runs_there = |user: &NetworkUser<'_>| {
+                    user.is_running
+                        && user.project == Some(project)
+                        && user.networks.contains(&copy.name.as_str())
+                };
+                if all.ignores_changes(network, copy) && containers.iter().any(runs_there) {
+                    warnings.push(ignored_changes(&copy.name, project));
+                }
             }
         });
-        changed.await
+        changed.await?;
+        Ok(warnings)
     }
 
     fn add_users(
@@ -126,14 +175,48 @@ impl ProjectNetworks {
         let used = self.uses.0.entry(network).or_default();
         used.has_other_users |= !others.is_empty();
         // The file may have lost a service. A running one remains, which `down` must remove.
-        if own
+        let running = own
             .iter()
-            .any(|container| container.is_running && container.service.is_some())
-        {
+            .filter(|own| own.is_running && own.service.is_some());
+        if let Some(replaces) = running.map(|own| own.replaces_networks()).max() {
             used.services.clear();
+            used.replaces_networks = replaces;
         }
         used.services
             .extend(own.iter().filter_map(|own| own.service.cloned()));
+    }
+
+    /// Notes the removal of a container, with the labels in its event. `down` keeps a network in which another container runs.
+    pub(super) async fn record_removal(
+        engine: &EngineAccess,
+        copies: impl Iterator<Item = (&EngineNetwork, NetworkId)>,
+        labels: &BTreeMap<String, String>,
+        existed: impl Fn(&ContainerSummary) -> bool,
+    ) -> Result<(), ReconcileError> {
+        let project = labels.get(PROJECT_LABEL);
+        let service = service_of(labels.get(SERVICE_LABEL), labels.get(ONE_OFF_LABEL));
+        let Some(service) = service.filter(|_| project.is_some()) else {
+            return Ok(());
+        };
+        for (copy, network) in copies.filter(|(copy, _)| copy.labels.get(PROJECT_LABEL) == project)
+        {
+            let mut listed =
+                list_containers(&engine.client, &json!({"network": [copy.name]})).await?;
+            listed.retain(&existed);
+            let users = Vec::from_iter(listed.iter().map(ContainerSummary::as_user));
+            if !listed.iter().any(|user| user.is_in_state("running")) {
+                continue;
+            }
+            let own = users.iter().filter(|user| user.project == project);
+            let remaining: BTreeSet<&String> = own.filter_map(|own| own.service).collect();
+            let changed = Self::change(&engine.controller, |all| {
+                if let Some(used) = all.uses.0.get_mut(&network) {
+                    used.add_removed(service, &remaining);
+                }
+            });
+            changed.await?;
+        }
+        Ok(())
     }
 
     /// Notes that Compose has created the copy of a network.
@@ -141,20 +224,23 @@ impl ProjectNetworks {
         self.is_used.insert(network, true);
         let used = self.uses.0.entry(network).or_default();
         used.services.clear();
-        used.is_restored = false;
+        used.removed.clear();
+        used.has_outlived_down = false;
     }
 
-    /// Notes that Weft creates the copy of a network after `down`.
-    pub(super) fn set_restored(&mut self, network: NetworkId) {
+    /// Notes that Weft or an operator creates the copy of a network after `down`.
+    pub(super) fn set_outlived_down(&mut self, network: NetworkId) {
         let used = self.uses.0.entry(network).or_default();
         used.services.clear();
-        used.is_restored = true;
+        used.has_outlived_down = true;
     }
 
-    /// Returns whether the project has been started in a copy that Weft has created after `down`.
-    pub(super) fn is_in_restored_copy(&self, network: NetworkId) -> bool {
-        let used = self.uses.0.get(&network);
-        used.is_some_and(|used| used.is_restored && !used.services.is_empty())
+    /// Returns whether an `up` after `down` has no effect on the copy.
+    fn ignores_changes(&self, network: NetworkId, copy: &EngineNetwork) -> bool {
+        self.uses.0.get(&network).is_some_and(|used| {
+            let is_compared = used.replaces_networks && copy.labels.contains_key(HASH_LABEL);
+            used.has_outlived_down && !is_compared
+        })
     }
 
     /// Returns whether the project of a network has run on this host.
@@ -174,7 +260,7 @@ impl ProjectNetworks {
         &self,
         record: &NetworkRecord,
         containers: &[ContainerSummary],
-        is_leased_elsewhere: bool,
+        is_used_elsewhere: bool,
     ) -> Option<ProjectFacts> {
         let is_used = *self.is_used.get(&record.id)?;
         let project = project_of(record)?;
@@ -192,8 +278,51 @@ impl ProjectNetworks {
             } else {
                 own.is_empty()
             },
+            has_own_containers: own.iter().any(refers),
             has_other_containers: others.iter().any(refers),
-            is_needed_by_others: used.has_other_users || is_leased_elsewhere,
+            is_needed_by_others: used.has_other_users || is_used_elsewhere,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_of_most_services_counts_as_down() {
+        let is_down = |removals: &[(&str, &[&str])]| {
+            let mut used = NetworkUse::default();
+            for (service, remaining) in removals {
+                let remaining = Vec::from_iter(remaining.iter().map(ToString::to_string));
+                used.add_removed(service, &remaining.iter().collect());
+            }
+            used.has_outlived_down
+        };
+
+        assert!(is_down(&[("proxy", &[])]));
+        assert!(is_down(&[("app", &["db", "tool"]), ("db", &["tool"])]));
+        assert!(!is_down(&[("proxy", &["proxy"])]));
+        assert!(!is_down(&[("app", &["db"]), ("db", &["app"])]));
+    }
+
+    #[test]
+    fn only_a_known_new_compose_replaces_networks() {
+        let replaces = |version: &str| {
+            let user = NetworkUser {
+                project: None,
+                service: None,
+                compose_version: Some(&version.to_owned()),
+                is_running: true,
+                networks: Vec::new(),
+            };
+            user.replaces_networks()
+        };
+
+        assert_eq!(
+            ["1.29.2", "2.26.1", "2.4.0", "dev"].map(replaces),
+            [false; 4]
+        );
+        assert_eq!(["2.32.0", "v2.40.3", "5.0.1-2"].map(replaces), [true; 3]);
     }
 }

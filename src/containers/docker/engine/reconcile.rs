@@ -16,6 +16,7 @@ use super::{
     engine_checks::EngineVersion,
     failed_starts::StartSignals,
     gateway_bridge::GatewayBridge,
+    listing::GATEWAY_BRIDGE,
     naming::ContainerNaming,
     other_pools::OtherPools,
     report::EngineReport,
@@ -80,6 +81,11 @@ impl NetworkReconciler {
         self.unused.next_release()
     }
 
+    /// Returns whether the status names stopped containers.
+    pub(super) fn warns_of_containers(&self) -> bool {
+        !self.stopped.warnings().is_empty()
+    }
+
     pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
         self.copies.handle_prune().await
     }
@@ -129,7 +135,9 @@ impl NetworkReconciler {
             .reserve_subnets(&lists, &mut problems)
             .await;
         all &= self.copies.create_missing(&lists, &mut warnings).await?;
-        problems.extend(self.gateway.compare(&lists).await?);
+        let pools = self.reservations.bridge_pools();
+        problems.extend(self.gateway.compare(&lists, pools, &mut warnings).await?);
+        let mut needs_gateway = false;
         let mut in_use = EngineUsage::default();
         for (network, id) in lists.copies() {
             if lists.records().any(|record| record.id == id) {
@@ -139,11 +147,17 @@ impl NetworkReconciler {
                     .await;
                 let detail = self.engine.inspect(&network.id).await?;
                 in_use.record(&detail, id);
+                needs_gateway |= !network.internal && !detail.containers.is_empty();
                 all &= naming.name_listed(&detail, id).await;
                 problems.extend(naming.retry_incomplete(&detail));
             } else {
                 all &= self.copies.remove_if_gone(network, id).await;
             }
+        }
+        // The engine creates its own without a call of the plugin when such a container leaves its other bridge.
+        if needs_gateway && let Err(error) = self.gateway.restore(&lists).await {
+            self.engine.warn(GATEWAY_BRIDGE, &error.to_string());
+            all = false;
         }
         warnings.extend(self.stopped.warnings());
         report.set_problems(problems);

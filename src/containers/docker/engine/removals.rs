@@ -1,4 +1,7 @@
-//! Tells the removal of a copy from the first step of its replacement by Compose.
+//! Finds out how the engine's network with the name of a network of the cluster was removed.
+//!
+//! A prune, `docker network rm`, and the first step of a replacement by Compose all have the same event. Only later events show the
+//! difference.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,34 +15,94 @@ use super::network_lists::NetworkLists;
 
 /// Compose 2.32 and later replace a network if this label differs from their file.
 pub(super) const HASH_LABEL: &str = "com.docker.compose.config-hash";
-/// Time for the second step of such a replacement in a copy of Weft. The first one looks like `docker network rm`, and Compose 5 would
-/// silently use a copy that has returned.
-const REPLACED_WITHIN: Duration = Duration::from_secs(5);
+/// Time for the event that follows a removal: the second step of such a replacement, or the end of a prune.
+const FOLLOWED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The copies that Compose may replace, each with the time since which it is missing.
+/// How a network was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    /// Not known yet.
+    Recent,
+    Pruned,
+    /// By `docker network rm` or by Compose.
+    ByCommand,
+}
+
 #[derive(Default)]
-pub(super) struct NetworkRemovals(BTreeMap<NetworkId, Option<Instant>>);
+pub(super) struct NetworkRemovals {
+    /// The networks of the cluster with a name that the engine has had while this daemon ran.
+    namesakes: BTreeMap<NetworkId, LastNamesake>,
+    /// The ids of the engine's networks in the last list.
+    listed: BTreeSet<String>,
+}
+
+struct LastNamesake {
+    is_copy: bool,
+    has_hash: bool,
+    /// `None` while it exists. The time is the beginning of the wait for a further event.
+    removal: Option<(Removal, Instant)>,
+}
 
 impl NetworkRemovals {
     /// Called with all networks that the engine lists.
     pub(super) fn handle_list(&mut self, lists: &NetworkLists, now: Instant) {
-        self.0
-            .retain(|_, since| now.duration_since(*since.get_or_insert(now)) < REPLACED_WITHIN);
-        let hashed = lists
+        let has_shrunk = self.listed.iter().any(|id| !lists.has(id));
+        self.listed = lists
             .listed
             .iter()
-            .filter(|network| network.labels.contains_key(HASH_LABEL));
-        let copied = hashed.filter_map(|network| lists.ours.get(&network.id));
-        self.0.extend(copied.map(|network| (*network, None)));
+            .map(|listed| listed.id.clone())
+            .collect();
+        let mut before = std::mem::take(&mut self.namesakes);
+        for record in lists.records() {
+            let namesake = match lists.named(record.name.as_str()) {
+                Some(listed) => Some(LastNamesake {
+                    is_copy: lists.ours.contains_key(&listed.id),
+                    has_hash: listed.labels.contains_key(HASH_LABEL),
+                    removal: None,
+                }),
+                None => before
+                    .remove(&record.id)
+                    .map(|last| last.still_missing(has_shrunk, now)),
+            };
+            self.namesakes
+                .extend(namesake.map(|namesake| (record.id, namesake)));
+        }
     }
 
-    /// Returns the networks with a removed copy that Compose may replace soon.
+    /// Called at the end of a prune.
+    pub(super) fn handle_prune(&mut self) {
+        for namesake in self.namesakes.values_mut() {
+            if let Some((removal @ Removal::Recent, _)) = &mut namesake.removal {
+                *removal = Removal::Pruned;
+            }
+        }
+    }
+
+    /// Returns `None` if the engine has the name of a network, or if this daemon has not seen the removal.
+    pub(super) fn removal(&self, network: NetworkId) -> Option<Removal> {
+        let (removal, _) = self.namesakes.get(&network)?.removal?;
+        Some(removal)
+    }
+
+    /// Returns the networks with a removed copy that Compose may replace soon. Compose 5 would silently use a copy that has returned.
     pub(super) fn may_be_replaced(&self) -> BTreeSet<NetworkId> {
-        self.0.keys().copied().collect()
+        let replaceable = self.namesakes.iter().filter(|(network, last)| {
+            last.is_copy && last.has_hash && self.removal(**network) == Some(Removal::Recent)
+        });
+        replaceable.map(|(network, _)| *network).collect()
     }
+}
 
-    /// Ends the wait for the copies that are missing now.
-    pub(super) fn forget_missing(&mut self) {
-        self.0.retain(|_, missing_since| missing_since.is_none());
+impl LastNamesake {
+    fn still_missing(mut self, has_list_shrunk: bool, now: Instant) -> Self {
+        let (removal, since) = self.removal.get_or_insert((Removal::Recent, now));
+        // A long prune must not give the name of a bridge to Weft.
+        if has_list_shrunk && !self.is_copy {
+            *since = now;
+        }
+        if *removal == Removal::Recent && now.duration_since(*since) >= FOLLOWED_WITHIN {
+            *removal = Removal::ByCommand;
+        }
+        self
     }
 }

@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::de::IgnoredAny;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::{
     ContainerFiles, ReconcileError,
@@ -16,30 +15,19 @@ use super::{
     listing::EngineNetwork,
     network_lists::NetworkLists,
     projects::ProjectNetworks,
+    reconnection::{reconnect, reconnect_command},
 };
-use crate::docker::definition::MAC_OPTION;
 
-/// The settings of an endpoint that are left from its last start. A user has chosen the others.
-const OF_LAST_START: [&str; 10] = [
-    "NetworkID",
-    "EndpointID",
-    "Gateway",
-    "IPAddress",
-    "IPPrefixLen",
-    "IPv6Gateway",
-    "GlobalIPv6Address",
-    "GlobalIPv6PrefixLen",
-    "MacAddress",
-    "DNSNames",
-];
+/// Maximum number of warnings for one network. Further containers are named when these are repaired.
+const WARNINGS_MAX: usize = 8;
 
 pub(super) struct StoppedContainers {
     engine: EngineAccess,
     start_signals: StartSignals,
     /// Networks of the engine to which all stopped containers of their name refer.
     reconnected: BTreeSet<String>,
-    /// A warning for each copy that has the name of a stopped container's former network.
-    warnings: BTreeMap<String, String>,
+    /// The warnings about the stopped containers that Weft cannot connect, by the id of the copy.
+    warnings: BTreeMap<String, Vec<String>>,
 }
 
 impl StoppedContainers {
@@ -52,8 +40,9 @@ impl StoppedContainers {
         }
     }
 
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.warnings.values().cloned()
+    /// A container in several networks has one warning about its id.
+    pub(super) fn warnings(&self) -> BTreeSet<String> {
+        self.warnings.values().flatten().cloned().collect()
     }
 
     /// Lets stopped containers refer to a missing copy by its name. Compose may create it, and then starts them at once.
@@ -106,30 +95,25 @@ impl StoppedContainers {
             self.engine.warn(&network.id, &error.to_string());
             return false;
         }
-        let is_of_other = |id| !lists.ownership.is_copy(id);
-        let mut others = stopped.iter();
-        match others.find(|container| removed_id(container, name, lists).is_some_and(is_of_other)) {
-            Some(container) if lists.has(&network.id) => {
-                let shown = container.name();
-                let warning = format!(
-                    "the stopped container {shown} cannot start, because it was in another network with the name {name}: remove it, or move it to Weft with `docker network disconnect --force {name} {shown} && docker network connect {name} {shown}`"
-                );
-                self.warnings.insert(network.id.clone(), warning);
-            }
-            Some(_) | None => drop(self.warnings.remove(&network.id)),
+        let warnings = self.find_warnings(&stopped, name, lists).await;
+        if warnings.is_empty() || !lists.has(&network.id) {
+            self.warnings.remove(&network.id);
+        } else {
+            self.warnings.insert(network.id.clone(), warnings);
         }
         let before = problems.len();
         // The engine cannot connect a container between two attempts. The next one fails, and leaves it stopped.
         let (restarting, stale): (Vec<_>, Vec<_>) = stopped
             .iter()
-            .filter(|container| stale_settings(container, name, lists).is_some())
+            .filter(|container| is_stale(container, name, lists))
             .partition(|container| container.is_in_state("restarting"));
         for container in stale {
             let shown = container.name();
-            match self.reconnect(&container.id, network, lists).await {
+            match self.reconnect(&container.id, name, lists).await {
                 Ok(()) => tracing::info!(network = name, container = shown, "stopped container connected to the new copy of its network"),
                 Err(error) => problems.push(format!(
-                    "the stopped container {shown} cannot start, because its network {name} was created again ({error}): run `docker network disconnect --force {name} {shown} && docker network connect {name} {shown}`"
+                    "the stopped container {shown} cannot start, because its network {name} was created again ({error}): run `{}`",
+                    reconnect_command(&self.engine.client, container, name).await
                 )),
             }
         }
@@ -141,55 +125,46 @@ impl StoppedContainers {
         restarting.is_empty()
     }
 
+    /// Returns a warning for each container that only an operator can repair.
+    async fn find_warnings(
+        &self,
+        stopped: &[ContainerSummary],
+        network: &str,
+        lists: &NetworkLists,
+    ) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for container in stopped {
+            let shown = container.name();
+            if warnings.len() == WARNINGS_MAX {
+                break;
+            } else if container
+                .fixed_network_id()
+                .is_some_and(|id| !lists.has(id))
+            {
+                warnings.push(format!(
+                    "the stopped container {shown} cannot start, because it was created with the id of a removed network: create it again, as with `docker compose up --force-recreate`"
+                ));
+            } else if removed_id(container, network, lists)
+                .is_some_and(|id| !lists.ownership.is_copy(id))
+            {
+                let command = reconnect_command(&self.engine.client, container, network).await;
+                warnings.push(format!(
+                    "the stopped container {shown} cannot start, because it was in another network with the name {network}: remove it, or move it to Weft with `{command}`"
+                ));
+            }
+        }
+        warnings
+    }
+
     async fn reconnect(
         &self,
         id: &str,
-        network: &EngineNetwork,
+        network: &str,
         lists: &NetworkLists,
     ) -> Result<(), ReconcileError> {
-        // The list lacks the aliases.
-        let container: ContainerSummary = self
-            .engine
-            .client
-            .get(&format!("/containers/{id}/json"))
-            .await?;
-        let Some(settings) = stale_settings(&container, &network.name, lists) else {
-            return Ok(());
-        };
-        let mut settings = settings.clone();
-        settings.retain(|name, _| !OF_LAST_START.contains(&name.as_str()));
-        let mut settings = Value::Object(settings);
-        let file = ContainerFiles::new(&self.engine.controller)
-            .await?
-            .read(id)
-            .await;
-        if file.is_none() {
-            tracing::warn!(
-                container = id,
-                network = network.name,
-                "cannot read the engine's data directory: a fixed MAC address of this container may be lost; if it has one, create it again"
-            );
-        }
-        if let Some(mac) = file
-            .as_ref()
-            .and_then(|file| file.chosen_mac(&network.name))
-        {
-            settings["MacAddress"] = json!(mac);
-            let mut options = settings["DriverOpts"]
-                .as_object()
-                .cloned()
-                .unwrap_or_default();
-            options.insert(MAC_OPTION.to_owned(), json!(mac));
-            settings["DriverOpts"] = options.into();
-        }
-        // This replaces the settings of the same name in one step.
-        let request = json!({"Container": id, "EndpointConfig": settings});
-        let path = format!("/networks/{}/connect", network.name);
-        self.engine
-            .client
-            .post::<IgnoredAny>(&path, &request)
-            .await?;
-        Ok(())
+        let files = ContainerFiles::new(&self.engine.controller).await?;
+        let is_stale = |container: &ContainerSummary| is_stale(container, network, lists);
+        Ok(reconnect(&self.engine.client, &files, id, network, is_stale).await?)
     }
 }
 
@@ -203,14 +178,7 @@ fn removed_id<'a>(
     (!id.is_empty() && !lists.has(id)).then_some(id)
 }
 
-/// Returns the settings of a container for a network, if they refer to a removed network of Weft.
-fn stale_settings<'a>(
-    container: &'a ContainerSummary,
-    network: &str,
-    lists: &NetworkLists,
-) -> Option<&'a Map<String, Value>> {
-    let id = removed_id(container, network, lists)?;
-    container
-        .settings(network)
-        .filter(|_| lists.ownership.is_copy(id))
+/// Returns whether a container refers to a removed network of Weft with this name.
+fn is_stale(container: &ContainerSummary, network: &str, lists: &NetworkLists) -> bool {
+    removed_id(container, network, lists).is_some_and(|id| lists.ownership.is_copy(id))
 }

@@ -6,15 +6,23 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::timeout;
 use weft_controller::Controller;
+use weft_plugin::{CallError, Client};
+use weft_transport::clock::wall;
 
 use super::{
     ReconcileError,
-    listing::{EngineContainer, EngineEvent},
+    events::{is_sigkill, parse},
+    listing::{EngineContainer, EngineEvent, query_value},
     records::{self, EngineRecord},
 };
 
-/// The time of the last stop of each container with a restart policy in a network of Weft, in nanoseconds since 1970.
+/// How long to wait for each past event.
+const PAST_WITHIN: Duration = Duration::from_secs(1);
+
+/// The time of the last stop of each container that may have a restart policy and a network of Weft, in nanoseconds since 1970.
 #[derive(Serialize, Deserialize, Clone, Default, PartialEq)]
 pub(super) struct UserStops(BTreeMap<String, u64>);
 
@@ -23,23 +31,21 @@ impl EngineRecord for UserStops {
 }
 
 impl UserStops {
-    /// Stores the event `stop` of a container. Forgets the stops from before the start of the engine, which has decided anew.
+    /// Stores the stops and removals among these events. Forgets the stops from before the start of the engine, which has decided anew.
     pub(super) async fn record(
         controller: &Controller,
-        event: &EngineEvent,
+        events: &[EngineEvent],
         engine_start: SystemTime,
     ) -> Result<(), ReconcileError> {
         let changed = records::change(controller, |stops: &mut Self| {
             stops.0.retain(|_, at| time_of(*at) > engine_start);
-            stops.0.insert(event.actor.id.clone(), event.time);
-        });
-        changed.await.map(drop)
-    }
-
-    /// Forgets a removed container.
-    pub(super) async fn forget(controller: &Controller, id: &str) -> Result<(), ReconcileError> {
-        let changed = records::change(controller, |stops: &mut Self| {
-            stops.0.remove(id);
+            for event in events {
+                if is_stop(event) {
+                    stops.0.insert(event.actor.id.clone(), event.time);
+                } else if event.action == "destroy" {
+                    stops.0.remove(&event.actor.id);
+                }
+            }
         });
         changed.await.map(drop)
     }
@@ -52,9 +58,34 @@ impl UserStops {
         engine_start: SystemTime,
     ) -> bool {
         self.0.get(id).copied().map(time_of).is_some_and(|stopped| {
-            stopped > engine_start && container.finished_at().is_some_and(|at| at <= stopped)
+            stopped > engine_start && container.started_at().is_some_and(|at| at <= stopped)
         })
     }
+}
+
+/// Returns whether an event ends a container in a way that its restart policy does not undo.
+pub(super) fn is_stop(event: &EngineEvent) -> bool {
+    event.action == "stop" || (event.action == "kill" && is_sigkill(&event.actor))
+}
+
+/// Returns the past events of containers, for the time in which no daemon ran. The engine keeps its last 256 events.
+pub(super) async fn past_events(client: &Client) -> Result<Vec<EngineEvent>, CallError> {
+    let filters = json!({"type": ["container"], "event": ["stop", "kill", "destroy"]});
+    let now = wall().0;
+    let path = format!(
+        "/events?since=1&until={}.{:03}&filters={}",
+        now / 1_000,
+        now % 1_000,
+        query_value(&filters)
+    );
+    let mut lines = client.lines(&path).await?;
+    let mut events = Vec::new();
+    // The stream ends at once, unless the engine's clock is behind.
+    while let Ok(line) = timeout(PAST_WITHIN, lines.next()).await {
+        let Some(line) = line? else { break };
+        events.extend(parse(&line).ok());
+    }
+    Ok(events)
 }
 
 fn time_of(nanoseconds: u64) -> SystemTime {
@@ -70,8 +101,8 @@ mod tests {
     #[test]
     fn stop_ends_with_a_start_of_the_container_or_of_the_engine() {
         let stops = UserStops([("db".to_owned(), 20_000_000_000)].into());
-        let is_stopped = |finished: &str, engine_start| {
-            let state = json!({"FinishedAt": format!("1970-01-01T00:00:{finished}Z")});
+        let is_stopped = |started: &str, engine_start| {
+            let state = json!({"StartedAt": format!("1970-01-01T00:00:{started}Z")});
             let container = from_value(json!({ "State": state })).unwrap();
             stops.contains(
                 "db",

@@ -4,18 +4,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::timeout;
-use weft_plugin::{Client, PluginAddress};
+use weft_plugin::{CallError, Client, PluginAddress};
 use weft_transport::Backoff;
 
 use super::{
-    CALL_MAX, EngineConfig, RETRY, ReconcileError,
-    engine_checks::EngineVersion,
+    CALL_MAX, ContainerFiles, EngineConfig, RETRY, ReconcileError,
+    container_list::{ContainerSummary, list_containers},
+    engine_checks::{EngineInfo, EngineVersion},
     gateway_bridge::is_automatic,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
     names::UNCONNECTED_PREFIX,
     process::EngineProcess,
+    reconnection::reconnect,
     uplinks::ipv6_bridge_name,
 };
 
@@ -126,6 +128,7 @@ async fn withdraw_with(
     let ours = listed
         .iter()
         .filter(|network| network.driver == driver || network.name == ipv6_bridge_name(driver));
+    let mut removed = Vec::new();
     for network in ours.clone() {
         let path = format!("/networks/{}", network.id);
         let detail: EngineNetwork = client.get(&path).await?;
@@ -156,10 +159,14 @@ async fn withdraw_with(
             }
         }
         client.delete(&path).await?;
+        removed.push(network);
         tracing::info!(
             network = network.name,
             "network removed from the Docker engine: this node has left the cluster"
         );
+    }
+    if !keeps_used && let Err(error) = forget_ids(client, &removed).await {
+        tracing::warn!(%error, "stopped containers keep the ids of removed networks: create them again after a new join");
     }
     // The engine creates this bridge for the first container of Weft.
     let gateway = listed.iter().find(|network| network.name == GATEWAY_BRIDGE);
@@ -171,4 +178,19 @@ async fn withdraw_with(
         tracing::debug!(%error, "cannot remove {GATEWAY_BRIDGE}, probably because other networks use it");
     }
     Ok(used)
+}
+
+/// Lets the stopped containers of removed networks refer to them by name. After a new join, the node no longer knows their ids.
+async fn forget_ids(client: &Client, removed: &[&EngineNetwork]) -> Result<(), CallError> {
+    let host: EngineInfo = client.get("/info").await?;
+    let files = ContainerFiles::in_root(host.docker_root_dir.as_deref());
+    let stopped = list_containers(client, &json!({"status": ["created", "exited"]})).await?;
+    for network in removed {
+        let refers =
+            |container: &ContainerSummary| container.networks().any(|(_, id)| id == network.id);
+        for container in stopped.iter().filter(|container| refers(container)) {
+            reconnect(client, &files, &container.id, &network.name, refers).await?;
+        }
+    }
+    Ok(())
 }

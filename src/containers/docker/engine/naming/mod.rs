@@ -99,6 +99,16 @@ impl ContainerNaming {
             && !containers.endpoints(id).is_empty()
     }
 
+    /// Returns whether an event that has been handled has named a container.
+    pub(super) fn has_seen(&self, id: &str) -> bool {
+        self.known.containers.name(id).is_some()
+    }
+
+    /// Returns the engine's networks that belong to Weft, as of the last reconciliation.
+    pub(super) fn copies(&self) -> impl Iterator<Item = (&EngineNetwork, NetworkId)> {
+        self.known.networks.copies()
+    }
+
     /// Gives a container its uplink for IPv6 before its start.
     pub(super) async fn prepare_uplink(&mut self, network: &str, sandbox: &str) {
         self.uplinks
@@ -506,13 +516,23 @@ impl ContainerNaming {
         controller.reachability.report_faults("docker", faults);
     }
 
-    /// Notes how the Compose projects of this host use their networks.
+    /// Notes how the Compose projects of this host use their networks, and replaces the warnings about them.
     async fn record_projects(&self) -> Result<(), ReconcileError> {
         let controller = &self.engine.controller;
         let known = &self.known;
-        let containers = known.containers.iter();
-        let users = containers.map(|(_, container)| container.as_user());
-        ProjectNetworks::record_users(controller, known.networks.copies(), users).await
+        let containers = known.containers.iter().map(|(_, container)| container);
+        // One that the engine removes at its end will not need the network again.
+        let lasting = containers.filter(|container| !container.is_temporary());
+        let users = lasting.map(EngineContainer::as_user);
+        let recorded = ProjectNetworks::record_users(controller, known.networks.copies(), users);
+        let faults = Faults {
+            warnings: recorded.await?,
+            ..Faults::default()
+        };
+        controller
+            .reachability
+            .report_faults("docker projects", faults);
+        Ok(())
     }
 
     /// Forgets the containers that were removed while this node did not follow the engine.
