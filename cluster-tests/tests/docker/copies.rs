@@ -4,14 +4,14 @@
 
 use anyhow::{Context, bail, ensure};
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
-use serde_json::json;
+use serde_json::{Value, json};
 use weft::core::policy::NetworkPolicy;
 
 use super::{
     WEFT,
     boot::{start_hosts, until_running},
     created::docker,
-    drop_in::start,
+    drop_in::{address, start},
     instructions::until_status,
     policy::until_listed_as_published,
     projects::{check_stays_removed, project},
@@ -55,6 +55,143 @@ async fn definition_is_in_effect_or_reported() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn up_in_a_restored_copy_is_reported() -> anyhow::Result<()> {
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+    let file = project(&["default"]).to_string();
+    for command in ["up --detach", "stop"] {
+        host.compose("shop", &file, command).await?;
+    }
+    docker(host, "network prune --force").await?;
+    until_reconnected(host, "shop_app_1", "shop_default").await?;
+
+    host.compose("shop", &file, "up --detach --force-recreate")
+        .await?;
+
+    until_changes_are_ignored(host, "shop_default").await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn up_beside_a_running_profile_is_reported() -> anyhow::Result<()> {
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+    let mut file = project(&["default"]);
+    file["services"]["debug"] = file["services"]["app"].clone();
+    file["services"]["debug"]["profiles"] = json!(["tools"]);
+    let file = file.to_string();
+    host.compose("shop", &file, "--profile tools up --detach")
+        .await?;
+
+    // Its exit code depends on the version.
+    let _kept = host.compose("shop", &file, "down").await;
+    let has_kept_profile = docker(host, "inspect shop_debug_1").await.is_ok();
+    host.compose("shop", &file, "up --detach").await?;
+
+    if has_kept_profile {
+        until_changes_are_ignored(host, "shop_default").await?;
+    }
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn project_stays_down_when_another_host_replaces_its_network() -> anyhow::Result<()> {
+    let engines = start_hosts(2, "").await?;
+    let [one, two] = engines.hosts() else {
+        bail!("expected two hosts")
+    };
+    let mut file = project(&["default"]);
+    for command in ["up --detach", "down"] {
+        for host in [one, two] {
+            host.compose("shop", &file.to_string(), command).await?;
+        }
+    }
+    until("the network is removed", async || {
+        one.weft(&["network", "rm", "shop_default"]).await?.done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+
+    one.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+
+    check_stays_removed(two, "shop_default").await?;
+    file["networks"]["default"]["driver_opts"] = json!({"weft.policy": "enforce"});
+    two.compose("shop", &file.to_string(), "up --detach")
+        .await?;
+    let network = two.client().network("shop_default").await?.network;
+    ensure!(NetworkPolicy::of(&network).is_enforced(), "{network:?}");
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn gateway_bridge_on_an_existing_interface_returns() -> anyhow::Result<()> {
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+    host.shell("ip link add docker_gwbridge type bridge", &[])
+        .await?;
+    docker(host, OWN_GATEWAY).await?;
+    start(host, "db", "--network app --publish 5432:80").await?;
+
+    stop_and_prune(host).await?;
+    docker(host, "start db").await?;
+
+    ensure_private(host).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn gateway_bridge_from_the_api_returns() -> anyhow::Result<()> {
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+    // It differs from the engine's own only in its subnet.
+    let request = json!({
+        "Name": "docker_gwbridge",
+        "IPAM": {"Driver": "default", "Config": [{"Subnet": "192.168.88.0/24"}]},
+        "Options": {
+            "com.docker.network.bridge.name": "docker_gwbridge",
+            "com.docker.network.bridge.enable_icc": "false",
+            "com.docker.network.bridge.enable_ip_masquerade": "true",
+        },
+    });
+    let api = host.engine_api();
+    api.post::<Value>("/networks/create", &request).await?;
+    start(host, "db", "--network app").await?;
+
+    stop_and_prune(host).await?;
+    docker(host, "start db").await?;
+
+    let addresses = docker(host, "exec db ip address").await?;
+    ensure!(addresses.contains("192.168.88."), "{addresses}");
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_that_a_leave_has_disconnected_is_named() -> anyhow::Result<()> {
+    let mut engines = start_hosts(2, "").await?;
+    let host = engines.host(1);
+    start(host, "web", "--network app --network-alias front").await?;
+    host.weft(&["leave"]).await?.done()?;
+    host.until_weft_ended().await?;
+    let logged = host.logged();
+    std::fs::remove_dir_all(host.directory().join("weft"))?;
+
+    engines.enter(1).await?;
+
+    let host = &engines.hosts()[1];
+    run_remedy(host, "container web has no network").await?;
+    until_warning_has_ended(host, "container web").await?;
+    ensure!(logged.contains("connect --alias=front app web"), "{logged}");
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and nft"]
 async fn private_port_stays_private_and_is_listed() -> anyhow::Result<()> {
     let mut engines = start_hosts(1, "--option weft.policy=enforce").await?;
@@ -66,17 +203,6 @@ async fn private_port_stays_private_and_is_listed() -> anyhow::Result<()> {
         "--network app --publish 5432:80 --restart always",
     )
     .await?;
-    let stop_and_prune = async |host: &EngineHost| {
-        docker(host, "stop db").await?;
-        let pruned = docker(host, "network prune --force").await?;
-        ensure!(pruned.contains("docker_gwbridge"), "{pruned}");
-        until_reconnected(host, "db", "app").await
-    };
-    let ensure_private = async |host: &EngineHost| {
-        let ports = docker(host, "port db 80").await?;
-        ensure!(ports.trim() == "127.0.0.1:5432", "{ports}");
-        Ok(())
-    };
 
     stop_and_prune(host).await?;
     docker(host, "start db").await?;
@@ -251,12 +377,18 @@ async fn network_that_no_container_needs_is_not_missed(engines: &Engines) -> any
 }
 
 async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> anyhow::Result<()> {
-    docker(host, "network create mine").await?;
-    start(host, "own", "--network mine --network-alias store").await?;
-    host.weft(&["network", "create", "mine"]).await?.done()?;
+    docker(host, "network create --subnet 10.88.0.0/24 mine").await?;
+    let options = "--network mine --network-alias store --ip 10.88.0.50";
+    start(host, "own", options).await?;
     docker(host, "stop own").await?;
 
     docker(host, "network prune --force").await?;
+    until("the subnet is free for Weft", async || {
+        let create = ["network", "create", "mine", "--subnet", "10.88.0.0/24"];
+        host.weft(&create).await?.done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
 
     check_stays_removed(host, "mine").await?;
     run_remedy(host, "network mine is missing").await?;
@@ -268,6 +400,7 @@ async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> any
     let format = "{{.NetworkSettings.Networks.mine.Aliases}}";
     let aliases = docker(host, &format!("inspect --format {format} own")).await?;
     ensure!(aliases.contains("store"), "{aliases}");
+    ensure!(address(host, "own", "mine").await?.to_string() == "10.88.0.50");
     until_warning_has_ended(host, "the stopped container own").await
 }
 
@@ -386,6 +519,20 @@ async fn prune_after_the_removal_of_a_service_is_undone(host: &EngineHost) -> an
 
     until_reconnected(host, "mail_app_1", "mail_default").await?;
     docker(host, "start mail_app_1").await.map(drop)
+}
+
+/// Stops the container `db`, and lets a prune remove its network `app` and the gateway bridge.
+async fn stop_and_prune(host: &EngineHost) -> anyhow::Result<()> {
+    docker(host, "stop db").await?;
+    let pruned = docker(host, "network prune --force").await?;
+    ensure!(pruned.contains("docker_gwbridge"), "{pruned}");
+    until_reconnected(host, "db", "app").await
+}
+
+async fn ensure_private(host: &EngineHost) -> anyhow::Result<()> {
+    let ports = docker(host, "port db 80").await?;
+    ensure!(ports.trim() == "127.0.0.1:5432", "{ports}");
+    Ok(())
 }
 
 /// Waits until a copy has returned, and a stopped container no longer has the id of the former one.

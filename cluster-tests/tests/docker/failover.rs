@@ -73,6 +73,11 @@ async fn host_is_not_powered_off_while_any_member_reaches_its_containers() -> an
 async fn stop_of_a_user_outlasts_the_daemon() -> anyhow::Result<()> {
     let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
     let host = engines.host(0);
+    start(host, "early", "--network app --restart unless-stopped").await?;
+    docker(host, "stop early").await?;
+    host.stop_engine()?;
+    host.start_engine()?;
+    host.until_engine().await?;
     for policy in ["always", "unless-stopped"] {
         start(host, policy, &format!("--network app --restart {policy}")).await?;
         docker(host, &format!("stop {policy}")).await?;
@@ -86,7 +91,7 @@ async fn stop_of_a_user_outlasts_the_daemon() -> anyhow::Result<()> {
     host.stop_weft()?;
     let away = host.refuse_engine()?;
     docker(host, "stop late").await?;
-    for name in ["always", "unless-stopped", "killed", "late"] {
+    for name in ["early", "always", "unless-stopped", "killed", "late"] {
         ensure!(docker(host, &format!("start {name}")).await.is_err());
     }
     crate::generated::life::crash(host, "witness").await?;

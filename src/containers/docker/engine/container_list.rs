@@ -91,9 +91,14 @@ impl ContainerSummary {
             .is_some_and(|created| created < second)
     }
 
+    /// Returns the name or the id of the network with which it was created.
+    pub(super) fn first_network(&self) -> &str {
+        &self.host_config.network_mode
+    }
+
     /// Returns the id of its first network, if it was created with that instead of the name. The engine cannot change it.
     pub(super) fn fixed_network_id(&self) -> Option<&str> {
-        let mode = &self.host_config.network_mode;
+        let mode = self.first_network();
         let is_id = mode.len() == ID_LENGTH && mode.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_id.then_some(mode)
     }

@@ -87,7 +87,8 @@ impl NetworkCopies {
         controller.policies.set_bridge_names(bridges.collect());
         let existing: BTreeSet<NetworkId> = wanted.iter().map(|state| state.network.id).collect();
         let is_kept = |id: &NetworkId| existing.contains(id) || !self.seen.contains(id);
-        ProjectNetworks::change(controller, |projects| projects.retain(is_kept)).await?;
+        let records = wanted.iter().map(|state| &state.network);
+        ProjectNetworks::change(controller, |projects| projects.retain(records, is_kept)).await?;
         engine
             .change_notes(|notes| notes.other_pools.retain(|_, id| ids.contains(id)))
             .await?;
@@ -147,7 +148,7 @@ impl NetworkCopies {
                 CopyAction::Keep => {}
                 CopyAction::Wait => all = false,
                 action @ (CopyAction::Create | CopyAction::Restore) => {
-                    let created = self.create(record, action == CopyAction::Restore).await;
+                    let created = self.create(record, action).await;
                     all &= created.is_ok();
                     problem = created.err().map(|error| error.to_string());
                 }
@@ -216,13 +217,16 @@ impl NetworkCopies {
     async fn create(
         &self,
         record: &NetworkRecord,
-        is_restored: bool,
+        action: CopyAction,
     ) -> Result<(), ReconcileError> {
-        if is_restored {
-            let controller = &self.engine.controller;
-            ProjectNetworks::change(controller, |projects| projects.set_outlived_down(record.id))
-                .await?;
-        }
+        let changed = ProjectNetworks::change(&self.engine.controller, |projects| {
+            if action == CopyAction::Restore {
+                projects.set_outlived_down(record.id);
+            } else if projects.contains(record.id) {
+                projects.set_restored(record.id);
+            }
+        });
+        changed.await?;
         let definition = NetworkDefinition::of(record).unwrap_or_else(|| plain_definition(record));
         let name = record.name.as_str();
         let internal = is_internal(&record.options);

@@ -56,7 +56,7 @@ pub(super) fn describe(
 /// Returns the warning about a project that runs in a copy which its last `up` has not created.
 pub(super) fn ignored_changes(network: &str, project: &str) -> String {
     format!(
-        "changes of network {} in the Compose file of project {} have no effect on this host, because Compose has reused the network that other containers needed; make them with `weft network update`; this ends after `down` and `up` without other containers in the network",
+        "changes of network {} in the Compose file of project {} have no effect on this host, because Compose has reused a network that other containers needed or Weft had restored; make them with `weft network update`; this ends after `down` and `up` without other containers in the network",
         printable(network),
         printable(project)
     )

@@ -249,6 +249,7 @@ impl EngineFollower {
         if let Some(engine_start) = self.process.started_at()
             && !controller.engine.networks().await?.is_empty()
         {
+            UserStops::renew(&self.engine, engine_start).await?;
             let events = past_events(&self.engine.client).await?;
             UserStops::record(controller, &events, engine_start).await?;
         }
@@ -297,7 +298,9 @@ impl EngineFollower {
                 }
                 ReconcileScope::All
             }
-            ("container", "start" | "destroy") if self.networks.warns_of_containers() => {
+            ("container", "start" | "destroy") | ("network", "connect")
+                if self.networks.warns_of_containers() =>
+            {
                 self.naming.handle_event(event).await;
                 ReconcileScope::All
             }

@@ -21,13 +21,11 @@ use super::{
 };
 use crate::docker::definition::given_options;
 
-/// The options that the engine gives its gateway bridge.
-const AUTOMATIC_OPTIONS: [&str; 5] = [
-    "bridge.enable_icc",
-    "bridge.enable_ip_masquerade",
-    "bridge.name",
-    "enable_ipv4",
-    "enable_ipv6",
+/// The options that the engine gives its gateway bridge. Newer engines also list its address families.
+const AUTOMATIC_OPTIONS: [(&str, &str); 3] = [
+    ("com.docker.network.bridge.enable_icc", "false"),
+    ("com.docker.network.bridge.enable_ip_masquerade", "true"),
+    ("com.docker.network.bridge.name", GATEWAY_BRIDGE),
 ];
 
 /// The last bridge of the operator.
@@ -38,6 +36,9 @@ struct StoredGateway(Option<OperatorBridge>);
 struct OperatorBridge {
     id: String,
     interface: String,
+    /// Whether the engine's last list had no gateway bridge. An interface that the engine has not created outlives its network.
+    #[serde(default)]
+    is_removed: bool,
     /// Its subnets that the engine would not have chosen like this. The engine does not show what the operator has specified.
     #[serde(default)]
     chosen_subnets: Vec<Prefix>,
@@ -55,12 +56,12 @@ pub(super) struct GatewayBridge {
     automatic: Option<String>,
 }
 
-/// Returns whether the operator's bridge is missing. It asks the kernel, because the engine's API is closed during a boot.
+/// Returns whether the operator's bridge is missing. It also asks the kernel, because the engine's API is closed during a boot.
 pub(in crate::docker) async fn lacks_gateway_bridge(
     controller: &Controller,
 ) -> Result<bool, ReconcileError> {
     let StoredGateway(stored) = records::read(controller).await?;
-    Ok(stored.is_some_and(|bridge| !has_interface(&bridge.interface)))
+    Ok(stored.is_some_and(|bridge| bridge.is_removed || !has_interface(&bridge.interface)))
 }
 
 impl GatewayBridge {
@@ -79,10 +80,10 @@ impl GatewayBridge {
         warnings: &mut Vec<String>,
     ) -> Result<Option<String>, ReconcileError> {
         let controller = &self.engine.controller;
+        let stored = self.record_presence(lists).await?;
         let Some(listed) = lists.named(GATEWAY_BRIDGE) else {
             return Ok(None);
         };
-        let StoredGateway(stored) = records::read(controller).await?;
         if let Some(bridge) = stored.as_ref().filter(|bridge| bridge.id == listed.id) {
             let subnets = listed.subnets();
             let chosen = bridge.chosen_subnets.iter();
@@ -98,7 +99,7 @@ impl GatewayBridge {
         if self.automatic.as_ref() != Some(&listed.id) {
             let path = format!("/networks/{}", listed.id);
             let document: Value = self.engine.client.get(&path).await?;
-            if !is_automatic(&document) {
+            if !is_automatic(listed, &document, pools) {
                 let bridge = StoredGateway(OperatorBridge::of(listed, &document, pools));
                 records::change(controller, |stored| *stored = bridge).await?;
                 return Ok(None);
@@ -114,8 +115,8 @@ impl GatewayBridge {
     pub(super) async fn restore(&self, lists: &NetworkLists) -> Result<(), ReconcileError> {
         let client = &self.engine.client;
         let controller = &self.engine.controller;
-        let StoredGateway(stored) = records::read(controller).await?;
-        let Some(mut bridge) = stored.filter(|_| lists.named(GATEWAY_BRIDGE).is_none()) else {
+        let stored = self.record_presence(lists).await?;
+        let Some(mut bridge) = stored.filter(|bridge| bridge.is_removed) else {
             return Ok(());
         };
         let of_weft = lists.records().flat_map(|record| &record.subnets);
@@ -135,9 +136,23 @@ impl GatewayBridge {
         // Without the option for its name, the interface is named after the id.
         bridge.interface = created.bridge_interface().unwrap_or(bridge.interface);
         bridge.id = created.id;
+        bridge.is_removed = false;
         records::change(controller, |stored| *stored = StoredGateway(Some(bridge))).await?;
         tracing::info!("{GATEWAY_BRIDGE} created again with the operator's options");
         Ok(())
+    }
+
+    /// Stores whether the engine has a gateway bridge, and returns the operator's.
+    async fn record_presence(
+        &self,
+        lists: &NetworkLists,
+    ) -> Result<Option<OperatorBridge>, ReconcileError> {
+        let changed = records::change(&self.engine.controller, |StoredGateway(stored)| {
+            if let Some(bridge) = stored {
+                bridge.is_removed = lists.named(GATEWAY_BRIDGE).is_none();
+            }
+        });
+        Ok(changed.await?.0)
     }
 }
 
@@ -154,19 +169,13 @@ impl OperatorBridge {
             "Options": given_options(&network.options),
             "Labels": network.labels,
         });
-        let chosen = network.bridges().filter(|bridge| match bridge.subnet {
-            IpNet::V4(_) => {
-                bridge.subnet.hosts().next() != Some(bridge.gateway)
-                    || !pools.iter().any(|pool| pool.has_subnet(bridge.subnet))
-            }
-            IpNet::V6(subnet) => !subnet.addr().is_unique_local(),
-        });
         Some(Self {
             id: network.id.clone(),
             interface: network
                 .bridge_interface()
                 .filter(|name| has_interface(name))?,
-            chosen_subnets: chosen.map(|bridge| Prefix(bridge.subnet)).collect(),
+            is_removed: false,
+            chosen_subnets: chosen_subnets(network, pools),
             request,
         })
     }
@@ -176,13 +185,31 @@ fn has_interface(name: &str) -> bool {
     if_nametoindex(name).is_ok()
 }
 
+/// See [`OperatorBridge::chosen_subnets`].
+fn chosen_subnets(network: &EngineNetwork, pools: &[BridgePool]) -> Vec<Prefix> {
+    let chosen = network.bridges().filter(|bridge| match bridge.subnet {
+        IpNet::V4(_) => {
+            bridge.subnet.hosts().next() != Some(bridge.gateway)
+                || !pools.iter().any(|pool| pool.has_subnet(bridge.subnet))
+        }
+        IpNet::V6(subnet) => !subnet.addr().is_unique_local(),
+    });
+    chosen.map(|bridge| Prefix(bridge.subnet)).collect()
+}
+
 /// Returns whether the engine has created this gateway bridge by itself, and can do so again. One of the operator has settings to keep.
-pub(super) fn is_automatic(network: &Value) -> bool {
-    let mut options = network["Options"].as_object().into_iter().flatten();
-    // `docker network create` sends an empty object.
-    network["IPAM"]["Options"].is_null()
-        && options.all(|(key, _)| {
-            let name = key.strip_prefix("com.docker.network.");
-            name.is_some_and(|name| AUTOMATIC_OPTIONS.contains(&name))
-        })
+pub(super) fn is_automatic(
+    network: &EngineNetwork,
+    document: &Value,
+    pools: &[BridgePool],
+) -> bool {
+    let options = given_options(&network.options);
+    let options = options.iter();
+    let options = options.map(|(key, value)| (key.as_str(), value.as_str()));
+    // `docker network create` sends an empty object, but a client of the API may not.
+    document["IPAM"]["Options"].is_null()
+        && document["EnableIPv6"] != true
+        && options.eq(AUTOMATIC_OPTIONS)
+        && network.labels.is_empty()
+        && chosen_subnets(network, pools).is_empty()
 }

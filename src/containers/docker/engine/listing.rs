@@ -235,6 +235,9 @@ pub(super) struct EngineContainer {
     state: ContainerState,
     #[serde(default, deserialize_with = "null_as_default")]
     mounts: Vec<ContainerMount>,
+    /// Only in its file.
+    #[serde(default)]
+    has_been_manually_stopped: bool,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -554,6 +557,14 @@ impl EngineContainer {
     /// Returns whether it has a restart policy.
     pub(super) fn restarts(&self) -> bool {
         !["", "no"].contains(&self.host_config.restart_policy.name.as_str())
+    }
+
+    /// Returns whether the engine has not tried to start it. `file` is the container as the engine has stored it.
+    pub(super) fn is_left_stopped(&self, file: Option<&Self>) -> bool {
+        // Its error may be from a user's attempt.
+        let is_exempt = self.host_config.restart_policy.name == "unless-stopped"
+            && file.is_some_and(|file| file.has_been_manually_stopped);
+        !self.is_running() && (self.start_error().is_none() || is_exempt)
     }
 }
 

@@ -26,6 +26,7 @@ mod copy_decision;
 mod copy_faults;
 mod copy_requests;
 mod descriptions;
+mod disconnected;
 mod dns_probe;
 mod engine_checks;
 mod events;

@@ -26,6 +26,8 @@ pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 /// The first version of Compose that compares the [hash](HASH_LABEL) of a network with its file.
 const REPLACES_SINCE: [u32; 2] = [2, 32];
+/// Maximum number of removed networks with a stored use. Beyond it, the project counts as new on this host.
+const REMOVED_MAX: usize = 512;
 
 /// The networks of the Compose projects that have run on this host.
 pub(super) struct ProjectNetworks {
@@ -40,13 +42,17 @@ struct NetworkUses(BTreeMap<NetworkId, NetworkUse>);
 #[derive(Serialize, Deserialize, Clone, Default, PartialEq)]
 #[serde(default)]
 struct NetworkUse {
+    /// The names of the network and of its project. They identify its successor, which has another id.
+    names: Option<(String, String)>,
     /// The services that had a container in the network when one of them was last seen running.
     services: BTreeSet<String>,
     /// Whether a container outside the project has used the network.
     has_other_users: bool,
     /// The services that have lost their containers while the copy stayed.
     removed: BTreeSet<String>,
-    /// Whether the copy was there at the first `up` after `down`, because it was in use or was restored.
+    /// Whether Weft has created the copy after a user had removed it. With a bridge, the next `up` would have created it.
+    is_restored: bool,
+    /// Whether the copy was there at an `up` that should have created it, because it was in use or was restored.
     has_outlived_down: bool,
     /// Whether the project's version of Compose replaces a network that differs from its file.
     replaces_networks: bool,
@@ -73,7 +79,8 @@ pub(super) fn service_of<'a>(
 }
 
 impl NetworkUse {
-    /// The engine does not show `down`. It is assumed if most services are gone at the same time, because an update replaces one at a time.
+    /// The engine does not show `down`. It is assumed if most services are gone at the same time, or when a removed one returns. An
+    /// update creates a container before it removes the former one.
     fn add_removed(&mut self, service: &str, remaining: &BTreeSet<&String>) {
         self.removed.insert(service.to_owned());
         self.removed.retain(|removed| !remaining.contains(removed));
@@ -174,10 +181,15 @@ impl ProjectNetworks {
         *self.is_used.entry(network).or_default() |= !own.is_empty();
         let used = self.uses.0.entry(network).or_default();
         used.has_other_users |= !others.is_empty();
+        if !own.is_empty() {
+            used.names = Some((name.to_owned(), project.clone()));
+        }
         // The file may have lost a service. A running one remains, which `down` must remove.
         let running = own
             .iter()
             .filter(|own| own.is_running && own.service.is_some());
+        let mut services = running.clone().filter_map(|own| own.service);
+        used.has_outlived_down |= services.any(|service| used.removed.contains(service));
         if let Some(replaces) = running.map(|own| own.replaces_networks()).max() {
             used.services.clear();
             used.replaces_networks = replaces;
@@ -203,15 +215,17 @@ impl ProjectNetworks {
             let mut listed =
                 list_containers(&engine.client, &json!({"network": [copy.name]})).await?;
             listed.retain(&existed);
+            let is_in_use = listed.iter().any(|user| user.is_in_state("running"));
             let users = Vec::from_iter(listed.iter().map(ContainerSummary::as_user));
-            if !listed.iter().any(|user| user.is_in_state("running")) {
-                continue;
-            }
             let own = users.iter().filter(|user| user.project == project);
             let remaining: BTreeSet<&String> = own.filter_map(|own| own.service).collect();
             let changed = Self::change(&engine.controller, |all| {
                 if let Some(used) = all.uses.0.get_mut(&network) {
-                    used.add_removed(service, &remaining);
+                    // `start` keeps the containers, so it needs no warning.
+                    used.has_outlived_down |= used.is_restored;
+                    if is_in_use {
+                        used.add_removed(service, &remaining);
+                    }
                 }
             });
             changed.await?;
@@ -225,7 +239,13 @@ impl ProjectNetworks {
         let used = self.uses.0.entry(network).or_default();
         used.services.clear();
         used.removed.clear();
+        used.is_restored = false;
         used.has_outlived_down = false;
+    }
+
+    /// Notes that Weft creates the copy of a network for the stopped containers of its project.
+    pub(super) fn set_restored(&mut self, network: NetworkId) {
+        self.uses.0.entry(network).or_default().is_restored = true;
     }
 
     /// Notes that Weft or an operator creates the copy of a network after `down`.
@@ -248,11 +268,34 @@ impl ProjectNetworks {
         self.is_used.contains_key(&network)
     }
 
-    pub(super) fn retain(&mut self, is_kept: impl Fn(&NetworkId) -> bool) {
+    /// Forgets the removed networks, but passes the use of each on to a later network with its name and project.
+    pub(super) fn retain<'a>(
+        &mut self,
+        records: impl Iterator<Item = &'a NetworkRecord>,
+        is_kept: impl Fn(&NetworkId) -> bool,
+    ) {
+        let by_name = BTreeMap::from_iter(records.map(|record| (record.name.as_str(), record)));
+        let replaced = self.uses.0.iter().filter_map(|(former, used)| {
+            let (name, project) = used.names.as_ref()?;
+            let record = by_name.get(name.as_str())?;
+            (record.id != *former && project_of(record).as_ref() == Some(project))
+                .then_some((*former, record.id))
+        });
+        for (former, successor) in Vec::from_iter(replaced) {
+            self.is_used.remove(&former);
+            if let Some(used) = self.uses.0.remove(&former) {
+                self.is_used.entry(successor).or_insert(true);
+                self.uses.0.entry(successor).or_insert(used);
+            }
+        }
         self.is_used.retain(|network, _| is_kept(network));
-        self.uses
-            .0
-            .retain(|network, _| self.is_used.contains_key(network));
+        let mut removed = 0;
+        self.uses.0.retain(|network, used| {
+            self.is_used.contains_key(network) || {
+                removed += 1;
+                used.names.is_some() && removed <= REMOVED_MAX
+            }
+        });
     }
 
     /// Returns `None` unless the project of a network has run on this host. `containers` has all containers of the engine.

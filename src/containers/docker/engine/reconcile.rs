@@ -13,6 +13,7 @@ use super::{
     bridge_pools::{BridgePool, SubnetReservations, next_bridges},
     copies::NetworkCopies,
     copy_requests::CopyCreator,
+    disconnected::DisconnectedContainers,
     engine_checks::EngineVersion,
     failed_starts::StartSignals,
     gateway_bridge::GatewayBridge,
@@ -36,6 +37,7 @@ pub(super) struct NetworkReconciler {
     gateway: GatewayBridge,
     other_pools: OtherPools,
     stopped: StoppedContainers,
+    disconnected: DisconnectedContainers,
     unused: UnusedAddresses,
 }
 
@@ -57,6 +59,7 @@ impl NetworkReconciler {
             gateway: GatewayBridge::new(engine),
             other_pools: OtherPools::new(engine, creations, creator),
             stopped: StoppedContainers::new(engine, &changes.start_signals),
+            disconnected: DisconnectedContainers::default(),
             unused: UnusedAddresses::default(),
         }
     }
@@ -81,9 +84,9 @@ impl NetworkReconciler {
         self.unused.next_release()
     }
 
-    /// Returns whether the status names stopped containers.
+    /// Returns whether the status names stopped or disconnected containers.
     pub(super) fn warns_of_containers(&self) -> bool {
-        !self.stopped.warnings().is_empty()
+        !self.stopped.warnings().is_empty() || self.disconnected.has_warnings()
     }
 
     pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
@@ -134,9 +137,10 @@ impl NetworkReconciler {
             .reservations
             .reserve_subnets(&lists, &mut problems)
             .await;
-        all &= self.copies.create_missing(&lists, &mut warnings).await?;
+        // Before a copy returns, so that none of its containers starts in another gateway bridge.
         let pools = self.reservations.bridge_pools();
         problems.extend(self.gateway.compare(&lists, pools, &mut warnings).await?);
+        all &= self.copies.create_missing(&lists, &mut warnings).await?;
         let mut needs_gateway = false;
         let mut in_use = EngineUsage::default();
         for (network, id) in lists.copies() {
@@ -160,6 +164,7 @@ impl NetworkReconciler {
             all = false;
         }
         warnings.extend(self.stopped.warnings());
+        warnings.extend(self.disconnected.find(&self.engine.client, &lists).await?);
         report.set_problems(problems);
         report.set_warnings(warnings);
         all &= naming.end_pass(&in_use).await?;

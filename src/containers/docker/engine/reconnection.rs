@@ -1,15 +1,21 @@
 //! Connects a stopped container again to the network with a name, and keeps the settings that the user has chosen.
 
+use std::net::IpAddr;
+
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use weft_core::{diagnosis::quote, model::printable};
 use weft_plugin::{CallError, Client};
 
-use super::{ContainerFiles, container_list::ContainerSummary};
+use super::{
+    ContainerFiles,
+    container_list::ContainerSummary,
+    listing::{EngineNetwork, short_id},
+};
 use crate::docker::definition::MAC_OPTION;
 
-/// The length of the alias that older engines derive from the id of a container.
-const SHORT_ID: usize = 12;
+/// The fields for the fixed addresses of an endpoint, with their flags.
+const FIXED_ADDRESSES: [(&str, &str); 2] = [("IPv4Address", "--ip"), ("IPv6Address", "--ip6")];
 /// The settings of an endpoint that are left from its last start. A user has chosen the others.
 const OF_LAST_START: [&str; 10] = [
     "NetworkID",
@@ -62,25 +68,45 @@ pub(super) async fn reconnect(
     client.post::<IgnoredAny>(&path, &request).await.map(drop)
 }
 
-/// Returns the commands with which an operator connects a listed container. They keep its aliases, such as the name of its service.
+/// Returns the commands with which an operator moves a listed container to a network.
 pub(super) async fn reconnect_command(
     client: &Client,
     container: &ContainerSummary,
-    network: &str,
+    network: &EngineNetwork,
 ) -> String {
     let name = container.name();
-    // The next reconciliation repeats a failed inspection.
-    let inspected = inspect(client, &container.id).await.unwrap_or_default();
-    let settings = inspected.settings(network);
-    let aliases = settings.and_then(|settings| settings.get("Aliases")?.as_array());
-    let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
-    let flags: String = aliases
-        .filter(|alias| *alias != name && container.id.get(..SHORT_ID) != Some(alias))
-        .map(|alias| format!(" --alias={}", quote(&printable(alias))))
-        .collect();
+    let connect = connect_command(client, &container.id, name, network).await;
     format!(
-        "docker network disconnect --force {network} {name} && docker network connect{flags} {network} {name}"
+        "docker network disconnect --force {} {name} && {connect}",
+        network.name
     )
+}
+
+/// Returns the command that connects a container as it is now: with its aliases, such as the name of its service, and with those of
+/// its fixed addresses that the network has.
+pub(super) async fn connect_command(
+    client: &Client,
+    id: &str,
+    name: &str,
+    network: &EngineNetwork,
+) -> String {
+    // Without the inspection, the command still connects it.
+    let inspected = inspect(client, id).await.unwrap_or_default();
+    let setting = |key| inspected.settings(&network.name)?.get(key);
+    let aliases = setting("Aliases").and_then(Value::as_array);
+    let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
+    let aliases = aliases
+        .filter(|alias| *alias != name && short_id(id) != Some(alias))
+        .map(|alias| format!(" --alias={}", quote(&printable(alias))));
+    // A missing copy has no subnets yet.
+    let subnets = network.subnets();
+    let addresses = FIXED_ADDRESSES.iter().filter_map(|(key, flag)| {
+        let address: IpAddr = setting("IPAMConfig")?.get(key)?.as_str()?.parse().ok()?;
+        (subnets.is_empty() || subnets.iter().any(|subnet| subnet.0.contains(&address)))
+            .then(|| format!(" {flag}={address}"))
+    });
+    let flags: String = aliases.chain(addresses).collect();
+    format!("docker network connect{flags} {} {name}", network.name)
 }
 
 /// The list of containers lacks the aliases.

@@ -95,7 +95,7 @@ impl StoppedContainers {
             self.engine.warn(&network.id, &error.to_string());
             return false;
         }
-        let warnings = self.find_warnings(&stopped, name, lists).await;
+        let warnings = self.find_warnings(&stopped, network, lists).await;
         if warnings.is_empty() || !lists.has(&network.id) {
             self.warnings.remove(&network.id);
         } else {
@@ -113,7 +113,7 @@ impl StoppedContainers {
                 Ok(()) => tracing::info!(network = name, container = shown, "stopped container connected to the new copy of its network"),
                 Err(error) => problems.push(format!(
                     "the stopped container {shown} cannot start, because its network {name} was created again ({error}): run `{}`",
-                    reconnect_command(&self.engine.client, container, name).await
+                    reconnect_command(&self.engine.client, container, network).await
                 )),
             }
         }
@@ -129,9 +129,10 @@ impl StoppedContainers {
     async fn find_warnings(
         &self,
         stopped: &[ContainerSummary],
-        network: &str,
+        copy: &EngineNetwork,
         lists: &NetworkLists,
     ) -> Vec<String> {
+        let network = &copy.name;
         let mut warnings = Vec::new();
         for container in stopped {
             let shown = container.name();
@@ -147,7 +148,7 @@ impl StoppedContainers {
             } else if removed_id(container, network, lists)
                 .is_some_and(|id| !lists.ownership.is_copy(id))
             {
-                let command = reconnect_command(&self.engine.client, container, network).await;
+                let command = reconnect_command(&self.engine.client, container, copy).await;
                 warnings.push(format!(
                     "the stopped container {shown} cannot start, because it was in another network with the name {network}: remove it, or move it to Weft with `{command}`"
                 ));

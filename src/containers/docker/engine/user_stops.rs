@@ -13,7 +13,8 @@ use weft_plugin::{CallError, Client};
 use weft_transport::clock::wall;
 
 use super::{
-    ReconcileError,
+    ContainerFiles, ReconcileError,
+    access::EngineAccess,
     events::{is_sigkill, parse},
     listing::{EngineContainer, EngineEvent, query_value},
     records::{self, EngineRecord},
@@ -47,6 +48,29 @@ impl UserStops {
                 }
             }
         });
+        changed.await.map(drop)
+    }
+
+    /// Keeps the stops from before the start of the engine if that has left their containers stopped, as with `unless-stopped`.
+    pub(super) async fn renew(
+        engine: &EngineAccess,
+        engine_start: SystemTime,
+    ) -> Result<(), ReconcileError> {
+        let now = wall().0.saturating_mul(1_000_000);
+        let mut stops: Self = records::read(&engine.controller).await?;
+        let files = ContainerFiles::new(&engine.controller).await?;
+        let earlier = stops.0.iter_mut();
+        for (id, at) in earlier.filter(|(_, at)| time_of(**at) <= engine_start) {
+            let file = files.read(id).await;
+            let path = format!("/containers/{id}/json");
+            match engine.client.get::<EngineContainer>(&path).await {
+                Ok(container) if container.is_left_stopped(file.as_ref()) => *at = now,
+                // It may have been removed.
+                Ok(_) | Err(CallError::Failed { .. } | CallError::TooLarge { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let changed = records::change(&engine.controller, |stored| *stored = stops);
         changed.await.map(drop)
     }
 
@@ -97,6 +121,20 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn error_of_a_users_attempt_is_no_attempt_of_the_engine() {
+        let file: EngineContainer = from_value(json!({"HasBeenManuallyStopped": true})).unwrap();
+        let is_left_stopped = |policy: &str| {
+            let host = json!({"RestartPolicy": {"Name": policy}});
+            let failed = json!({"State": {"Error": "no plugin"}, "HostConfig": host});
+            let failed: EngineContainer = from_value(failed).unwrap();
+            failed.is_left_stopped(Some(&file))
+        };
+
+        assert!(is_left_stopped("unless-stopped"));
+        assert!(!is_left_stopped("always"));
+    }
 
     #[test]
     fn stop_ends_with_a_start_of_the_container_or_of_the_engine() {

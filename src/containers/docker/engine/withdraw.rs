@@ -11,13 +11,14 @@ use weft_transport::Backoff;
 
 use super::{
     CALL_MAX, ContainerFiles, EngineConfig, RETRY, ReconcileError,
+    bridge_pools::BridgePool,
     container_list::{ContainerSummary, list_containers},
     engine_checks::{EngineInfo, EngineVersion},
     gateway_bridge::is_automatic,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
     names::UNCONNECTED_PREFIX,
     process::EngineProcess,
-    reconnection::reconnect,
+    reconnection::{connect_command, reconnect},
     uplinks::ipv6_bridge_name,
 };
 
@@ -141,14 +142,21 @@ async fn withdraw_with(
             continue;
         }
         let disconnected = detail.containers.iter().map(|(container, endpoint)| {
-            let (client, path) = (client, format!("{path}/disconnect"));
+            let path = format!("{path}/disconnect");
             // A container that is starting is listed without its id, but with its name.
-            let container = match container.starts_with(UNCONNECTED_PREFIX) {
-                true => endpoint.name.as_str(),
-                false => container,
+            let container = if container.starts_with(UNCONNECTED_PREFIX) {
+                endpoint.name.as_str()
+            } else {
+                container
             };
             let force = true;
             async move {
+                if network.driver == driver {
+                    let command = connect_command(client, container, &endpoint.name, network).await;
+                    tracing::info!(
+                        "disconnecting a running container; after a new join, run `{command}`"
+                    );
+                }
                 let request = Disconnect { container, force };
                 client.post::<Value>(&path, &request).await
             }
@@ -165,15 +173,19 @@ async fn withdraw_with(
             "network removed from the Docker engine: this node has left the cluster"
         );
     }
-    if !keeps_used && let Err(error) = forget_ids(client, &removed).await {
+    let host: EngineInfo = client.get("/info").await?;
+    let files = ContainerFiles::in_root(host.docker_root_dir.as_deref());
+    let pools = BridgePool::or_built_in(host.default_address_pools);
+    if !keeps_used && let Err(error) = forget_ids(client, &files, &removed).await {
         tracing::warn!(%error, "stopped containers keep the ids of removed networks: create them again after a new join");
     }
     // The engine creates this bridge for the first container of Weft.
     let gateway = listed.iter().find(|network| network.name == GATEWAY_BRIDGE);
     if let Some(gateway) = gateway
         && ours.count() > 0
-        && is_automatic(&client.get(&format!("/networks/{}", gateway.id)).await?)
-        && let Err(error) = client.delete(&format!("/networks/{}", gateway.id)).await
+        && let path = format!("/networks/{}", gateway.id)
+        && is_automatic(gateway, &client.get(&path).await?, &pools)
+        && let Err(error) = client.delete(&path).await
     {
         tracing::debug!(%error, "cannot remove {GATEWAY_BRIDGE}, probably because other networks use it");
     }
@@ -181,15 +193,17 @@ async fn withdraw_with(
 }
 
 /// Lets the stopped containers of removed networks refer to them by name. After a new join, the node no longer knows their ids.
-async fn forget_ids(client: &Client, removed: &[&EngineNetwork]) -> Result<(), CallError> {
-    let host: EngineInfo = client.get("/info").await?;
-    let files = ContainerFiles::in_root(host.docker_root_dir.as_deref());
+async fn forget_ids(
+    client: &Client,
+    files: &ContainerFiles,
+    removed: &[&EngineNetwork],
+) -> Result<(), CallError> {
     let stopped = list_containers(client, &json!({"status": ["created", "exited"]})).await?;
     for network in removed {
         let refers =
             |container: &ContainerSummary| container.networks().any(|(_, id)| id == network.id);
         for container in stopped.iter().filter(|container| refers(container)) {
-            reconnect(client, &files, &container.id, &network.name, refers).await?;
+            reconnect(client, files, &container.id, &network.name, refers).await?;
         }
     }
     Ok(())
