@@ -66,8 +66,7 @@ async fn up_in_a_restored_copy_is_reported() -> anyhow::Result<()> {
     docker(host, "network prune --force").await?;
     until_reconnected(host, "shop_app_1", "shop_default").await?;
 
-    host.compose("shop", &file, "up --detach --force-recreate")
-        .await?;
+    host.compose("shop", &file, "up --detach").await?;
 
     until_changes_are_ignored(host, "shop_default").await?;
     engines.end()

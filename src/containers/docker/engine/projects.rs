@@ -50,8 +50,6 @@ struct NetworkUse {
     has_other_users: bool,
     /// The services that have lost their containers while the copy stayed.
     removed: BTreeSet<String>,
-    /// Whether Weft has created the copy after a user had removed it. With a bridge, the next `up` would have created it.
-    is_restored: bool,
     /// Whether the copy was there at an `up` that should have created it, because it was in use or was restored.
     has_outlived_down: bool,
     /// Whether the project's version of Compose replaces a network that differs from its file.
@@ -215,17 +213,15 @@ impl ProjectNetworks {
             let mut listed =
                 list_containers(&engine.client, &json!({"network": [copy.name]})).await?;
             listed.retain(&existed);
-            let is_in_use = listed.iter().any(|user| user.is_in_state("running"));
+            if !listed.iter().any(|user| user.is_in_state("running")) {
+                continue;
+            }
             let users = Vec::from_iter(listed.iter().map(ContainerSummary::as_user));
             let own = users.iter().filter(|user| user.project == project);
             let remaining: BTreeSet<&String> = own.filter_map(|own| own.service).collect();
             let changed = Self::change(&engine.controller, |all| {
                 if let Some(used) = all.uses.0.get_mut(&network) {
-                    // `start` keeps the containers, so it needs no warning.
-                    used.has_outlived_down |= used.is_restored;
-                    if is_in_use {
-                        used.add_removed(service, &remaining);
-                    }
+                    used.add_removed(service, &remaining);
                 }
             });
             changed.await?;
@@ -239,13 +235,13 @@ impl ProjectNetworks {
         let used = self.uses.0.entry(network).or_default();
         used.services.clear();
         used.removed.clear();
-        used.is_restored = false;
         used.has_outlived_down = false;
     }
 
-    /// Notes that Weft creates the copy of a network for the stopped containers of its project.
+    /// Notes that Weft creates the copy of a network for the stopped containers of its project. The engine does not show whether `start` or
+    /// `up` follows.
     pub(super) fn set_restored(&mut self, network: NetworkId) {
-        self.uses.0.entry(network).or_default().is_restored = true;
+        self.uses.0.entry(network).or_default().has_outlived_down = true;
     }
 
     /// Notes that Weft or an operator creates the copy of a network after `down`.
