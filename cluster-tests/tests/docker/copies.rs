@@ -15,7 +15,7 @@ use super::{
     instructions::until_status,
     policy::until_listed_as_published,
     projects::{check_stays_removed, project},
-    run_in, step, until_driver,
+    run_in, step, until_driver, until_joined,
 };
 
 const OWN_GATEWAY: &str = "network create --subnet 172.29.8.0/24 --ipv6 --subnet 2001:db8:8::/64
@@ -167,6 +167,31 @@ async fn gateway_bridge_from_the_api_returns() -> anyhow::Result<()> {
 
     let addresses = docker(host, "exec db ip address").await?;
     ensure!(addresses.contains("192.168.88."), "{addresses}");
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn gateway_bridge_of_the_engine_is_reported_and_replaced() -> anyhow::Result<()> {
+    let mut engines = start_hosts(1, "").await?;
+    let host = engines.host(0);
+    docker(host, OWN_GATEWAY).await?;
+    docker(host, "network create own").await?;
+    start(host, "db", "--network app --publish 5432:80").await?;
+    until_joined(host, &["db"]).await?;
+    host.stop_weft()?;
+    docker(host, "network connect own db").await?;
+    docker(host, "network rm docker_gwbridge").await?;
+
+    // The engine creates its own, without a join that Weft could delay.
+    docker(host, "network disconnect own db").await?;
+    host.start_weft(&[])?;
+
+    until_status(host, "Docker has replaced your docker_gwbridge").await?;
+    docker(host, "stop db").await?;
+    docker(host, "network rm docker_gwbridge").await?;
+    docker(host, "start db").await?;
+    ensure_private(host).await?;
     engines.end()
 }
 
