@@ -11,7 +11,7 @@ use super::{
     WEFT,
     boot::{start_hosts, until_running},
     created::docker,
-    drop_in::{address, start},
+    drop_in::start,
     instructions::until_status,
     policy::until_listed_as_published,
     projects::{check_stays_removed, project},
@@ -192,6 +192,55 @@ async fn gateway_bridge_of_the_engine_is_reported_and_replaced() -> anyhow::Resu
     docker(host, "network rm docker_gwbridge").await?;
     docker(host, "start db").await?;
     ensure_private(host).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn moved_container_keeps_its_settings() -> anyhow::Result<()> {
+    const SUBNETS: &str = "--subnet 10.88.0.0/24 --subnet fd00:88::/64";
+    let engines = start_hosts(1, "").await?;
+    let host = &engines.hosts()[0];
+    start(host, "peer", "").await?;
+    docker(host, &format!("network create --ipv6 {SUBNETS} mine")).await?;
+    // A `docker` command that is newer than its engine rejects `--mac-address`.
+    let container = json!({
+        "Image": IMAGE,
+        "Cmd": ["sleep", "600"],
+        "StopSignal": "KILL",
+        "MacAddress": "02:00:00:00:88:50",
+        "HostConfig": {"NetworkMode": "mine"},
+        "NetworkingConfig": {"EndpointsConfig": {"mine": {
+            "IPAMConfig": {"IPv4Address": "10.88.0.50", "IPv6Address": "fd00:88::50"},
+            "Links": ["peer:friend"],
+        }}},
+    });
+    let api = host.engine_api();
+    api.post::<Value>("/containers/create?name=own", &container)
+        .await?;
+    docker(host, "start own").await?;
+    docker(host, "stop own").await?;
+    docker(host, "network rm mine").await?;
+    until("the subnets are free for Weft", async || {
+        let create = format!("network create mine {SUBNETS}");
+        host.weft(&Vec::from_iter(create.split(' ')))
+            .await?
+            .done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+
+    run_remedy(host, "network mine is missing").await?;
+    run_remedy(host, "the stopped container own").await?;
+    docker(host, "start own").await?;
+
+    let addresses = docker(host, "exec own ip address").await?;
+    for kept in ["10.88.0.50/", "fd00:88::50/", "02:00:00:00:88:50"] {
+        ensure!(addresses.contains(kept), "{kept}: {addresses}");
+    }
+    let format = "{{.NetworkSettings.Networks.mine.Links}}";
+    let links = docker(host, &format!("inspect --format {format} own")).await?;
+    ensure!(links.contains("peer:friend"), "{links}");
     engines.end()
 }
 
@@ -404,27 +453,22 @@ async fn container_of_a_pruned_bridge_is_not_connected(host: &EngineHost) -> any
     docker(host, "network create --subnet 10.88.0.0/24 mine").await?;
     let options = "--network mine --network-alias store --ip 10.88.0.50";
     start(host, "own", options).await?;
+    host.weft(&["network", "create", "mine"]).await?.done()?;
     docker(host, "stop own").await?;
 
     docker(host, "network prune --force").await?;
-    until("the subnet is free for Weft", async || {
-        let create = ["network", "create", "mine", "--subnet", "10.88.0.0/24"];
-        host.weft(&create).await?.done()?;
-        Ok(Observation::Satisfied(()))
-    })
-    .await?;
 
     check_stays_removed(host, "mine").await?;
     run_remedy(host, "network mine is missing").await?;
     run_in(host, "mine", "true").await?;
     until_status(host, "the stopped container own cannot start").await?;
+    until_status(host, "loses the address 10.88.0.50").await?;
     ensure!(docker(host, "start own").await.is_err());
     run_remedy(host, "the stopped container own").await?;
     docker(host, "start own").await?;
     let format = "{{.NetworkSettings.Networks.mine.Aliases}}";
     let aliases = docker(host, &format!("inspect --format {format} own")).await?;
     ensure!(aliases.contains("store"), "{aliases}");
-    ensure!(address(host, "own", "mine").await?.to_string() == "10.88.0.50");
     until_warning_has_ended(host, "the stopped container own").await
 }
 

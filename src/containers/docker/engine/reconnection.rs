@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use serde::de::IgnoredAny;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 use weft_core::{diagnosis::quote, model::printable};
 use weft_plugin::{CallError, Client};
@@ -12,10 +12,10 @@ use super::{
     container_list::ContainerSummary,
     listing::{EngineNetwork, short_id},
 };
-use crate::docker::definition::MAC_OPTION;
+use crate::docker::definition::{MAC_OPTION, TextOptions};
 
 /// The fields for the fixed addresses of an endpoint, with their flags.
-const FIXED_ADDRESSES: [(&str, &str); 2] = [("IPv4Address", "--ip"), ("IPv6Address", "--ip6")];
+const FIXED_ADDRESSES: [(&str, &str); 2] = [("IPv4Address", "ip"), ("IPv6Address", "ip6")];
 /// The settings of an endpoint that are left from its last start. A user has chosen the others.
 const OF_LAST_START: [&str; 10] = [
     "NetworkID",
@@ -71,42 +71,70 @@ pub(super) async fn reconnect(
 /// Returns the commands with which an operator moves a listed container to a network.
 pub(super) async fn reconnect_command(
     client: &Client,
+    files: &ContainerFiles,
     container: &ContainerSummary,
     network: &EngineNetwork,
 ) -> String {
     let name = container.name();
-    let connect = connect_command(client, &container.id, name, network).await;
+    let connect = connect_command(client, files, &container.id, name, network).await;
     format!(
         "docker network disconnect --force {} {name} && {connect}",
         network.name
     )
 }
 
-/// Returns the command that connects a container as it is now: with its aliases, such as the name of its service, and with those of
-/// its fixed addresses that the network has.
+/// Returns the command that connects a container with the settings that it has now. A comment names the fixed addresses that are
+/// outside the network.
 pub(super) async fn connect_command(
     client: &Client,
+    files: &ContainerFiles,
     id: &str,
     name: &str,
     network: &EngineNetwork,
 ) -> String {
     // Without the inspection, the command still connects it.
     let inspected = inspect(client, id).await.unwrap_or_default();
-    let setting = |key| inspected.settings(&network.name)?.get(key);
-    let aliases = setting("Aliases").and_then(Value::as_array);
-    let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
-    let aliases = aliases
-        .filter(|alias| *alias != name && short_id(id) != Some(alias))
-        .map(|alias| format!(" --alias={}", quote(&printable(alias))));
+    let settings = inspected.settings(&network.name).cloned();
+    let settings = Value::Object(settings.unwrap_or_default());
+    let texts = |key: &str| {
+        let values = settings[key].as_array().into_iter().flatten();
+        values.filter_map(Value::as_str)
+    };
+    let mut command = "docker network connect".to_owned();
+    let mut add = |flag: &str, value: &str| {
+        command.extend([" --", flag, "=", &quote(&printable(value))]);
+    };
+    for alias in texts("Aliases").filter(|alias| *alias != name && short_id(id) != Some(alias)) {
+        add("alias", alias);
+    }
+    for link in texts("Links") {
+        add("link", link);
+    }
+    let mut options = TextOptions::deserialize(&settings["DriverOpts"]).unwrap_or_default();
+    let file = files.read(id).await;
+    let mac = file
+        .as_ref()
+        .and_then(|file| file.chosen_mac(&network.name));
+    options.extend(mac.map(|mac| (MAC_OPTION.to_owned(), mac.clone())));
+    for (key, value) in options {
+        // The flag is a line of CSV.
+        let field = format!("{key}={value}").replace('"', "\"\"");
+        add("driver-opt", &format!("\"{field}\""));
+    }
     // A missing copy has no subnets yet.
     let subnets = network.subnets();
-    let addresses = FIXED_ADDRESSES.iter().filter_map(|(key, flag)| {
-        let address: IpAddr = setting("IPAMConfig")?.get(key)?.as_str()?.parse().ok()?;
-        (subnets.is_empty() || subnets.iter().any(|subnet| subnet.0.contains(&address)))
-            .then(|| format!(" {flag}={address}"))
-    });
-    let flags: String = aliases.chain(addresses).collect();
-    format!("docker network connect{flags} {} {name}", network.name)
+    let mut lost = Vec::new();
+    for (key, flag) in FIXED_ADDRESSES {
+        let Ok(address) = IpAddr::deserialize(&settings["IPAMConfig"][key]) else {
+            continue;
+        };
+        if subnets.is_empty() || subnets.iter().any(|subnet| subnet.0.contains(&address)) {
+            add(flag, &address.to_string());
+        } else {
+            lost.push(format!(" # loses the address {address}"));
+        }
+    }
+    format!("{command} {} {name}{}", network.name, lost.concat())
 }
 
 /// The list of containers lacks the aliases.

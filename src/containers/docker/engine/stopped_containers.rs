@@ -81,8 +81,13 @@ impl StoppedContainers {
         }
         let name = &network.name;
         let filters = json!({"network": [name], "status": ["created", "exited", "restarting"]});
-        let stopped = match list_containers(&self.engine.client, &filters).await {
-            Ok(stopped) => stopped,
+        let read = async {
+            let stopped = list_containers(&self.engine.client, &filters).await?;
+            let files = ContainerFiles::new(&self.engine.controller).await?;
+            Ok::<_, ReconcileError>((stopped, files))
+        };
+        let (stopped, files) = match read.await {
+            Ok(read) => read,
             Err(error) => {
                 self.engine.warn(&network.id, &error.to_string());
                 return false;
@@ -95,7 +100,7 @@ impl StoppedContainers {
             self.engine.warn(&network.id, &error.to_string());
             return false;
         }
-        let warnings = self.find_warnings(&stopped, network, lists).await;
+        let warnings = self.find_warnings(&files, &stopped, network, lists).await;
         if warnings.is_empty() || !lists.has(&network.id) {
             self.warnings.remove(&network.id);
         } else {
@@ -109,11 +114,12 @@ impl StoppedContainers {
             .partition(|container| container.is_in_state("restarting"));
         for container in stale {
             let shown = container.name();
-            match self.reconnect(&container.id, name, lists).await {
+            let is_still_stale = |container: &ContainerSummary| is_stale(container, name, lists);
+            match reconnect(&self.engine.client, &files, &container.id, name, is_still_stale).await {
                 Ok(()) => tracing::info!(network = name, container = shown, "stopped container connected to the new copy of its network"),
                 Err(error) => problems.push(format!(
                     "the stopped container {shown} cannot start, because its network {name} was created again ({error}): run `{}`",
-                    reconnect_command(&self.engine.client, container, network).await
+                    reconnect_command(&self.engine.client, &files, container, network).await
                 )),
             }
         }
@@ -128,6 +134,7 @@ impl StoppedContainers {
     /// Returns a warning for each container that only an operator can repair.
     async fn find_warnings(
         &self,
+        files: &ContainerFiles,
         stopped: &[ContainerSummary],
         copy: &EngineNetwork,
         lists: &NetworkLists,
@@ -148,24 +155,13 @@ impl StoppedContainers {
             } else if removed_id(container, network, lists)
                 .is_some_and(|id| !lists.ownership.is_copy(id))
             {
-                let command = reconnect_command(&self.engine.client, container, copy).await;
+                let command = reconnect_command(&self.engine.client, files, container, copy).await;
                 warnings.push(format!(
                     "the stopped container {shown} cannot start, because it was in another network with the name {network}: remove it, or move it to Weft with `{command}`"
                 ));
             }
         }
         warnings
-    }
-
-    async fn reconnect(
-        &self,
-        id: &str,
-        network: &str,
-        lists: &NetworkLists,
-    ) -> Result<(), ReconcileError> {
-        let files = ContainerFiles::new(&self.engine.controller).await?;
-        let is_stale = |container: &ContainerSummary| is_stale(container, network, lists);
-        Ok(reconnect(&self.engine.client, &files, id, network, is_stale).await?)
     }
 }
 

@@ -129,6 +129,9 @@ async fn withdraw_with(
     let ours = listed
         .iter()
         .filter(|network| network.driver == driver || network.name == ipv6_bridge_name(driver));
+    let host: EngineInfo = client.get("/info").await?;
+    let files = &ContainerFiles::in_root(host.docker_root_dir.as_deref());
+    let pools = BridgePool::or_built_in(host.default_address_pools);
     let mut removed = Vec::new();
     for network in ours.clone() {
         let path = format!("/networks/{}", network.id);
@@ -152,7 +155,8 @@ async fn withdraw_with(
             let force = true;
             async move {
                 if network.driver == driver {
-                    let command = connect_command(client, container, &endpoint.name, network).await;
+                    let command =
+                        connect_command(client, files, container, &endpoint.name, network).await;
                     tracing::info!(
                         "disconnecting a running container; after a new join, run `{command}`"
                     );
@@ -173,10 +177,7 @@ async fn withdraw_with(
             "network removed from the Docker engine: this node has left the cluster"
         );
     }
-    let host: EngineInfo = client.get("/info").await?;
-    let files = ContainerFiles::in_root(host.docker_root_dir.as_deref());
-    let pools = BridgePool::or_built_in(host.default_address_pools);
-    if !keeps_used && let Err(error) = forget_ids(client, &files, &removed).await {
+    if !keeps_used && let Err(error) = forget_ids(client, files, &removed).await {
         tracing::warn!(%error, "stopped containers keep the ids of removed networks: create them again after a new join");
     }
     // The engine creates this bridge for the first container of Weft.
