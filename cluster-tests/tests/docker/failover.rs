@@ -74,7 +74,11 @@ async fn stop_of_a_user_outlasts_the_daemon() -> anyhow::Result<()> {
     let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
     let host = engines.host(0);
     start(host, "early", "--network app --restart unless-stopped").await?;
+    until_joined(host, &["early"]).await?;
     docker(host, "stop early").await?;
+    // Its name proves that the daemon has handled the earlier events.
+    start(host, "next", "--network app").await?;
+    until_joined(host, &["next"]).await?;
     host.stop_engine()?;
     host.start_engine()?;
     host.until_engine().await?;

@@ -281,6 +281,10 @@ impl FailedStarts {
             return Ok(false);
         }
         let files = ContainerFiles::new(&self.controller).await?;
+        let file = files.read(&listed.id).await;
+        if file.is_some_and(|file| container.is_kept_stopped(&file)) {
+            return Ok(false);
+        }
         let failed_at = files.written_at(&listed.id).await;
         if has_error(container, ADDRESS_IN_USE) && failed_at.is_some_and(|at| at < signals.created)
         {

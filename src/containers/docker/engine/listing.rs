@@ -559,12 +559,9 @@ impl EngineContainer {
         !["", "no"].contains(&self.host_config.restart_policy.name.as_str())
     }
 
-    /// Returns whether the engine has not tried to start it. `file` is the container as the engine has stored it.
-    pub(super) fn is_left_stopped(&self, file: Option<&Self>) -> bool {
-        // Its error may be from a user's attempt.
-        let is_exempt = self.host_config.restart_policy.name == "unless-stopped"
-            && file.is_some_and(|file| file.has_been_manually_stopped);
-        !self.is_running() && (self.start_error().is_none() || is_exempt)
+    /// Returns whether its restart policy respects a stop that the engine has stored in its `file`. The engine then never starts it.
+    pub(super) fn is_kept_stopped(&self, file: &Self) -> bool {
+        self.host_config.restart_policy.name == "unless-stopped" && file.has_been_manually_stopped
     }
 }
 

@@ -13,7 +13,7 @@ use weft_plugin::{CallError, Client};
 use weft_transport::clock::wall;
 
 use super::{
-    ContainerFiles, ReconcileError,
+    ReconcileError,
     access::EngineAccess,
     events::{is_sigkill, parse},
     listing::{EngineContainer, EngineEvent, query_value},
@@ -58,13 +58,13 @@ impl UserStops {
     ) -> Result<(), ReconcileError> {
         let now = wall().0.saturating_mul(1_000_000);
         let mut stops: Self = records::read(&engine.controller).await?;
-        let files = ContainerFiles::new(&engine.controller).await?;
         let earlier = stops.0.iter_mut();
         for (id, at) in earlier.filter(|(_, at)| time_of(**at) <= engine_start) {
-            let file = files.read(id).await;
             let path = format!("/containers/{id}/json");
             match engine.client.get::<EngineContainer>(&path).await {
-                Ok(container) if container.is_left_stopped(file.as_ref()) => *at = now,
+                Ok(container) if !container.is_running() && container.start_error().is_none() => {
+                    *at = now;
+                }
                 // It may have been removed.
                 Ok(_) | Err(CallError::Failed { .. } | CallError::TooLarge { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -125,15 +125,15 @@ mod tests {
     #[test]
     fn error_of_a_users_attempt_is_no_attempt_of_the_engine() {
         let file: EngineContainer = from_value(json!({"HasBeenManuallyStopped": true})).unwrap();
-        let is_left_stopped = |policy: &str| {
+        let is_kept_stopped = |policy: &str| {
             let host = json!({"RestartPolicy": {"Name": policy}});
             let failed = json!({"State": {"Error": "no plugin"}, "HostConfig": host});
             let failed: EngineContainer = from_value(failed).unwrap();
-            failed.is_left_stopped(Some(&file))
+            failed.is_kept_stopped(&file)
         };
 
-        assert!(is_left_stopped("unless-stopped"));
-        assert!(!is_left_stopped("always"));
+        assert!(is_kept_stopped("unless-stopped"));
+        assert!(!is_kept_stopped("always"));
     }
 
     #[test]
