@@ -17,12 +17,13 @@ const WARNINGS_MAX: usize = 8;
 pub(super) struct DisconnectedContainers {
     /// The first network of each container that has had none since this daemon started, by the container's id. `None` before the first list.
     found: Option<BTreeMap<String, String>>,
-    has_warnings: bool,
 }
 
 impl DisconnectedContainers {
-    pub(super) fn has_warnings(&self) -> bool {
-        self.has_warnings
+    pub(super) fn contains(&self, id: &str) -> bool {
+        self.found
+            .as_ref()
+            .is_some_and(|found| found.contains_key(id))
     }
 
     /// Returns a warning for each that was created in a network of Weft. A container that a user disconnects later has none.
@@ -37,19 +38,17 @@ impl DisconnectedContainers {
             Some(found) => found.values().any(|network| is_copy(network)),
         };
         if !is_due {
-            self.has_warnings = false;
             return Ok(Vec::new());
         }
         let mut listed = list_containers(client, &json!({})).await?;
         listed.retain(|container| {
             container.networks().next().is_none()
-                && (self.found.as_ref()).is_none_or(|found| found.contains_key(&container.id))
+                && (self.found.is_none() || self.contains(&container.id))
         });
         let found = listed.iter();
         let found = found.map(|listed| (listed.id.clone(), listed.first_network().to_owned()));
         self.found = Some(found.collect());
         listed.retain(|container| is_copy(container.first_network()));
-        self.has_warnings = !listed.is_empty();
         let warnings = listed.iter().take(WARNINGS_MAX).map(|container| {
             let name = container.name();
             let network = container.first_network();

@@ -298,9 +298,7 @@ impl EngineFollower {
                 }
                 ReconcileScope::All
             }
-            ("container", "start" | "destroy") | ("network", "connect")
-                if self.networks.warns_of_containers() =>
-            {
+            _ if self.networks.may_end_warning(&event) => {
                 self.naming.handle_event(event).await;
                 ReconcileScope::All
             }

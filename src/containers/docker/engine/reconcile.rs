@@ -17,7 +17,7 @@ use super::{
     engine_checks::EngineVersion,
     failed_starts::StartSignals,
     gateway_bridge::GatewayBridge,
-    listing::GATEWAY_BRIDGE,
+    listing::{EngineEvent, GATEWAY_BRIDGE},
     naming::ContainerNaming,
     other_pools::OtherPools,
     report::EngineReport,
@@ -84,9 +84,19 @@ impl NetworkReconciler {
         self.unused.next_release()
     }
 
-    /// Returns whether the status names stopped or disconnected containers.
-    pub(super) fn warns_of_containers(&self) -> bool {
-        !self.stopped.warnings().is_empty() || self.disconnected.has_warnings()
+    /// Returns whether the status has a warning about a container that an event may end.
+    pub(super) fn may_end_warning(&self, event: &EngineEvent) -> bool {
+        let actor = &event.actor;
+        match (event.kind.as_str(), event.action.as_str()) {
+            ("container", "start" | "destroy") => {
+                !self.stopped.warnings().is_empty() || self.disconnected.contains(&actor.id)
+            }
+            ("network", "connect") => {
+                let container = actor.attributes.get("container");
+                container.is_some_and(|id| self.disconnected.contains(id))
+            }
+            _ => false,
+        }
     }
 
     pub(super) async fn handle_prune(&mut self) -> Result<(), ReconcileError> {
