@@ -23,6 +23,8 @@ const OVERTAKING_REQUESTS: usize = 10;
 const OVERTAKING_PAUSE: Duration = Duration::from_millis(10);
 /// Their container. The name is invalid, so it is never locked.
 const NO_CONTAINER: &str = "-";
+/// Their network. Only these requests lock its name.
+const NO_NETWORK: &str = "weft-lock-probe";
 /// Their timeout while the engine is not known to run. During its own start, it answers no request.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 /// Their timeout while the engine runs.
@@ -70,8 +72,11 @@ impl StartingContainers {
     /// Finds the last of these containers that the engine is starting.
     pub(crate) async fn find(&self, containers: &[Name], is_running: bool) -> StartingContainer {
         let inspect =
-            |client: Client, name: Name| async move { is_answered(&client, name.as_str()).await };
-        match self.locked(containers, is_running, inspect).await {
+            |client: Client, name: String| async move { is_answered(&client, &name).await };
+        match self
+            .locked(containers, NO_CONTAINER, is_running, inspect)
+            .await
+        {
             Some(mut locked) => locked
                 .pop()
                 .map_or(StartingContainer::Other, StartingContainer::Found),
@@ -81,7 +86,7 @@ impl StartingContainers {
 
     /// Returns those of the networks that the engine is creating; `None` if it does not answer.
     pub(crate) async fn find_networks(&self, networks: &[Name]) -> Option<Vec<Name>> {
-        let create = |client: Client, name: Name| async move {
+        let create = |client: Client, name: String| async move {
             // The engine refuses these contradicting settings once it has the lock of the name.
             let request = json!({"Name": name, "ConfigOnly": true, "Internal": true, "ConfigFrom": {"Network": name}});
             let answer = client
@@ -89,15 +94,16 @@ impl StartingContainers {
                 .await;
             matches!(answer, Err(CallError::Failed { .. }))
         };
-        self.locked(networks, true, create).await
+        self.locked(networks, NO_NETWORK, true, create).await
     }
 
-    /// Returns the names for which a request stays open. `ask` returns whether the engine has answered.
+    /// Returns the names for which a request stays open while those for `unlocked` end. `ask` returns whether the engine has answered.
     async fn locked<F>(
         &self,
         names: &[Name],
+        unlocked: &str,
         is_running: bool,
-        ask: impl Fn(Client, Name) -> F,
+        ask: impl Fn(Client, String) -> F,
     ) -> Option<Vec<Name>>
     where
         F: Future<Output = bool> + Send + 'static,
@@ -105,7 +111,7 @@ impl StartingContainers {
         let mut waiting: Vec<Name> = names.iter().take(ASKED_MAX).cloned().collect();
         let mut asked = FuturesUnordered::new();
         for name in waiting.clone() {
-            let is_answered = ask(self.client.clone(), name.clone());
+            let is_answered = ask(self.client.clone(), name.to_string());
             #[expect(
                 clippy::disallowed_methods,
                 reason = "it ends by itself; the engine logs an error for each connection that is closed early"
@@ -114,7 +120,8 @@ impl StartingContainers {
                 async move { is_answered.await.then_some(name) },
             ));
         }
-        let overtaken = self.overtake(is_running);
+        let overtaken =
+            Self::overtake(is_running, || ask(self.client.clone(), unlocked.to_owned()));
         tokio::pin!(overtaken);
         while !waiting.is_empty() {
             tokio::select! {
@@ -130,7 +137,7 @@ impl StartingContainers {
     }
 
     /// Sends the later requests. Returns whether the engine has answered all of them.
-    async fn overtake(&self, is_running: bool) -> bool {
+    async fn overtake<F: Future<Output = bool>>(is_running: bool, ask: impl Fn() -> F) -> bool {
         let limit = if is_running {
             BUSY_ANSWER_MAX
         } else {
@@ -138,7 +145,7 @@ impl StartingContainers {
         };
         for _ in 0..OVERTAKING_REQUESTS {
             sleep(OVERTAKING_PAUSE).await;
-            if timeout(limit, is_answered(&self.client, NO_CONTAINER)).await != Ok(true) {
+            if timeout(limit, ask()).await != Ok(true) {
                 return false;
             }
         }
@@ -160,7 +167,11 @@ async fn is_answered(client: &Client, container: &str) -> bool {
 mod tests {
     use std::future::{IntoFuture, pending};
 
-    use axum::{Router, routing::get};
+    use axum::{
+        Router,
+        http::StatusCode,
+        routing::{get, post},
+    };
     use tokio::{net::UnixListener, sync::watch, task::JoinSet};
 
     use super::*;
@@ -227,6 +238,38 @@ mod tests {
             found,
             StartingContainer::Found(Name::new("locked").unwrap())
         );
+    }
+
+    #[tokio::test]
+    async fn slow_creation_is_not_mistaken_for_a_locked_network() {
+        let place = tempfile::tempdir().unwrap();
+        let config = EngineConfig {
+            socket: place.path().join("docker.sock"),
+            driver: "weft".to_owned(),
+        };
+        // Inspections are fast. The request for the free name is refused after two other creations.
+        let answers = watch::Sender::new(0);
+        let create = move |body: String| async move {
+            if body.contains("locked") {
+                pending::<()>().await;
+            } else if body.contains("free") {
+                let mut answered = answers.subscribe();
+                answered.wait_for(|count| *count >= 2).await.unwrap();
+            } else {
+                answers.send_modify(|count| *count += 1);
+            }
+            (StatusCode::BAD_REQUEST, r#"{"message": "refused"}"#)
+        };
+        let engine = Router::new().route("/networks/create", post(create));
+        let listener = UnixListener::bind(&config.socket).unwrap();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(axum::serve(listener, engine).into_future());
+
+        let found = StartingContainers::new(&config)
+            .find_networks(&names(&["locked", "free"]))
+            .await;
+
+        assert_eq!(found, Some(names(&["locked"])));
     }
 
     #[tokio::test]
