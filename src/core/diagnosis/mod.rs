@@ -19,16 +19,15 @@ pub mod packets;
 pub mod replicas;
 pub mod trace;
 
-use std::{collections::BTreeSet, fmt::Display};
+use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+pub use weft_protocol::fault::{Severity, list};
 
 /// Why a check is skipped that fails because of another one.
 #[doc(hidden)]
 pub const DEPENDENT: &str = "depends on another finding";
-/// Number of items that a text names.
-const NAMED_MAX: usize = 3;
 
 /// A subject that is checked, in the order from causes to their effects.
 #[derive(
@@ -83,18 +82,6 @@ pub enum Check {
     /// A check of a newer version.
     #[serde(other)]
     Other,
-}
-
-/// The effect of a fault.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "snake_case")]
-pub enum Severity {
-    /// A function of the node does not work.
-    Problem,
-    /// The node tolerates it, or another node has it.
-    Warning,
 }
 
 /// A fault.
@@ -268,17 +255,6 @@ impl Diagnosis {
         for check in explained {
             self.skip(check, DEPENDENT);
         }
-    }
-}
-
-/// Returns the first items, and the number of the others.
-pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
-    let mut items = items.into_iter();
-    let named = items.by_ref().take(NAMED_MAX).map(|it| it.to_string());
-    let named = named.collect::<Vec<_>>().join(", ");
-    match items.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
     }
 }
 

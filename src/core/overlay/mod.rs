@@ -32,9 +32,10 @@ pub use encryption::{
     set_encrypted, wireguard_address, wireguard_node,
 };
 pub use mtu::{MTU_OPTIONS, MtuFit, mtu_option};
-pub use probe_message::{ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord};
+pub use probe_message::{ProbeKind, ProbeMessage};
 pub use tunnel_measurement::{ProbeDepth, TunnelMeasurement, TunnelResult};
 pub use tunnel_probes::{PacketSize, Probe, Tunnel, TunnelFault, TunnelProbes};
+pub use weft_protocol::paths::{ProbeKey, UnderlayRecord};
 
 use self::changes::{ChangedEndpoints, Usage, destinations};
 use super::model::{EndpointId, Mac, NetworkRecord, PeerRecord, Prefix, Subnet, Vni, Vtep};

@@ -2,28 +2,14 @@
 //! code (HMAC-SHA-256) with the key of its recipient. Nodes publish their keys in the encrypted network database.
 
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
-use bincode::{Decode, Encode};
 
-use crate::model::{NodeId, Vtep};
+use super::ProbeKey;
+use crate::model::NodeId;
 
 /// The first byte of each message. A later format needs another value.
 const VERSION: u8 = 1;
 const BODY: usize = 22;
 const CODE: usize = 16;
-
-/// Key with which other nodes authenticate messages to a node.
-pub type ProbeKey = [u8; 32];
-
-/// The underlay of a node.
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct UnderlayRecord {
-    /// The tunnel endpoint.
-    pub vtep: Vtep,
-    /// The MTU of its interface.
-    pub mtu: u32,
-    /// Authenticates messages to this node. New at each start of the daemon.
-    pub key: ProbeKey,
-}
 
 /// Type of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

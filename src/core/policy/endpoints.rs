@@ -62,12 +62,11 @@ pub fn record_of_labels(policy: &NetworkPolicy, all: &ContainerLabels) -> Option
     let alias = all
         .get(labels::COMPOSE_SERVICE)
         .and_then(|name| DnsName::new(name).ok());
-    let record = PolicyRecord {
-        // A label that is too long must stay too long.
-        allow: values.join(",").chars().take(LENGTH_MAX + 1).collect(),
-        alias: alias.filter(|_| policy.is_active()),
-        is_pending: all.contains_key(PENDING_LABEL) && policy.is_active(),
-    };
+    let mut record = PolicyRecord::default();
+    // A label that is too long must stay too long.
+    record.allow = values.join(",").chars().take(LENGTH_MAX + 1).collect();
+    record.alias = alias.filter(|_| policy.is_active());
+    record.is_pending = all.contains_key(PENDING_LABEL) && policy.is_active();
     (record != PolicyRecord::default()).then_some(record)
 }
 

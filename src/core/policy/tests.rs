@@ -403,11 +403,10 @@ impl PolicyLab {
         let [endpoint, names, _] = entries(number, aliases, label);
         let mut record = ENDPOINTS.read_record(&endpoint.value).unwrap();
         record.name = Name::new(name).unwrap();
-        let policy = PolicyRecord {
-            allow: label.to_owned(),
-            alias: DnsName::new(aliases[0]).ok(),
-            is_pending: false,
-        };
+        let mut policy = PolicyRecord::default();
+        policy.allow = label.to_owned();
+        policy.alias = DnsName::new(aliases[0]).ok();
+        policy.is_pending = false;
         let service = ComposeService {
             name: format!("{}/{}", name.split(['-', '_']).next().unwrap(), aliases[0]),
             is_job: name.contains("run"),
@@ -502,10 +501,8 @@ fn entries(number: u8, aliases: &[&str], label: &str) -> [TableEntry; 3] {
         .iter()
         .map(|name| Name::new(name).unwrap())
         .collect();
-    let policy = PolicyRecord {
-        allow: label.to_owned(),
-        ..PolicyRecord::default()
-    };
+    let mut policy = PolicyRecord::default();
+    policy.allow = label.to_owned();
     [
         ENDPOINTS.entry(&id, &record),
         NAMES.entry(&id, &NamesRecord { names }),

@@ -3,7 +3,10 @@
 use std::fmt::Debug;
 
 use super::*;
-use crate::model::{DnsName, Key, LabelChange, Labels, Name, Value, Vtep};
+use crate::{
+    model::*,
+    overlay::{UnderlayRecord, WireguardRecord},
+};
 
 const NODE: NodeId = NodeId(0x0102);
 const NETWORK: NetworkId = NetworkId(3);
@@ -147,11 +150,10 @@ fn public_addresses_keep_their_bytes() {
 
 #[test]
 fn policy_records_keep_their_bytes() {
-    let record = PolicyRecord {
-        allow: "a".to_owned(),
-        alias: DnsName::new("b").ok(),
-        is_pending: true,
-    };
+    let mut record = PolicyRecord::default();
+    record.allow = "a".to_owned();
+    record.alias = DnsName::new("b").ok();
+    record.is_pending = true;
 
     let entry = POLICY.entry(&ENDPOINT, &record);
 
@@ -196,7 +198,7 @@ fn invalid_key_or_value_is_no_row() {
 
 #[test]
 fn new_table_is_reserved_and_names_of_users_are_not() {
-    const NEW: Table<EndpointId, bool> = Table::new("weft-7c1e94b2.services", Networks);
+    const NEW: Table<EndpointId, bool> = Table::new("weft-7c1e94b2.services", TableScope::Networks);
 
     assert!(is_reserved(&NEW.name()));
     for name in ["services", "labels", "weft.services"] {
