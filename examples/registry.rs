@@ -3,7 +3,7 @@
 
 use std::{error::Error, time::Duration};
 
-use weft_node::{Change, Node, Watch};
+use weft_gossip::{Change, Node, Watch};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {

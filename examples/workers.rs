@@ -2,7 +2,7 @@
 #![expect(clippy::print_stdout, reason = "an example shows its results")]
 
 use tokio::signal::unix::{SignalKind, signal};
-use weft_node::{Change, Node};
+use weft_gossip::{Change, Node};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

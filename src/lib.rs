@@ -34,7 +34,7 @@
 //! }
 //! ```
 //!
-//! A program that needs only [`node`] depends on the package `weft-node`, and then compiles neither the command line nor the lab.
+//! A program that needs only members and tables depends on the package `weft-gossip`. The package `weft-node` is all of [`node`].
 //!
 //! # The daemon
 //!
@@ -66,14 +66,18 @@
 //! randomness are arguments, so the same [`core::node::Node`] runs under tokio in the daemon and in virtual time in the
 //! simulator ([`sim`]).
 //!
-//! Each folder of `src` is a package, and uses only packages before it in this table. This package re-exports the linked ones.
+//! Each folder of `src` is a package, and uses only packages before it in this table. This package re-exports the linked ones. The
+//! first four are in `src/gossip`, and know nothing of Raft, a store, HTTP or containers.
 //!
 //! | package | purpose |
 //! |---|---|
-//! | [`core`] | decisions of a node, in the modules below |
+//! | `protocol` | decisions of gossip: the modules below from `model` to `tables`, `stale` and `node` |
+//! | [`transport`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
+//! | `agent` | tasks of a member: tables, members and labels, the search; the light node |
+//! | `front` | the library `weft-gossip` |
+//! | [`core`] | decisions of the allocator and the container network; it re-exports `protocol` |
 //! | [`sim`] | simulator: many nodes in virtual time, reproducible by seed |
 //! | [`store`] | the data file: endpoints, entries and identity of this node |
-//! | [`transport`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
 //! | `privileges` | drops the privileges of the processes that outlive the daemon |
 //! | `ports` | sockets of published ports, and the process that serves them |
@@ -87,7 +91,7 @@
 //! | [`api`] | HTTP API and its client |
 //! | [`containers`] | Docker (plugin protocols, networks and names of the engine), CNI and Podman |
 //! | [`daemon`] | start and stop of the daemon, and its settings ([`config`]) |
-//! | [`node`] | a node inside another program: a front of the daemon |
+//! | [`node`] | the library `weft-node`: the daemon behind the types of `front` |
 //! | `output` | text, tables and JSON on the terminal |
 //! | `lab` | local clusters, demo, chaos tests, benchmarks, and their reports ([`report`]) |
 //! | [`cli`] | arguments of all commands, and the commands that are not in `lab` |

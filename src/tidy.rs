@@ -9,8 +9,11 @@ use std::{
 
 use weft_core::keys::{self, KeyPlace};
 
-/// The modules of `core`, in order. A module uses only modules before it, so there are no cycles.
-const CORE_MODULES: &str = "keys model wire membership netdb watch ipam prevote overlay paths tables stale services policy diagnosis allocator node";
+/// The modules of `protocol`, in order. A module uses only modules before it, so there are no cycles.
+const PROTOCOL_MODULES: &str = "model wire membership netdb watch paths tables stale fault node";
+/// The same for `core`.
+const CORE_MODULES: &str =
+    "keys model ipam prevote overlay tables services policy diagnosis allocator";
 /// The same for the controller. Only the modules after `Controller` use that type.
 const CONTROLLER_MODULES: &str = "error view context cluster feature members trust ipam addresses networks endpoints tables attachments \
     restores allocator_start services policy drivers bench status diagnosis decode Controller operations leave stream_handlers run tests";
@@ -34,7 +37,27 @@ const TOP_LEVEL: [&str; 13] = [
 
 #[test]
 fn modules_of_core_use_only_modules_before_them() {
+    check_order("src/gossip/protocol", PROTOCOL_MODULES);
     check_order("src/core", CORE_MODULES);
+}
+
+#[test]
+fn packages_of_gossip_use_no_other_package_of_weft() {
+    let own = ["weft-protocol", "weft-transport", "weft-agent"];
+    let mut manifests = files("src/gossip");
+    manifests.retain(|path| path.ends_with("Cargo.toml"));
+    assert_eq!(manifests.len(), own.len() + 1);
+
+    for path in manifests {
+        let text = fs::read_to_string(&path).unwrap();
+        for line in text.lines().filter(|line| line.starts_with("weft")) {
+            assert!(
+                own.iter().any(|name| line.starts_with(name)),
+                "{}: {line}",
+                path.display()
+            );
+        }
+    }
 }
 
 #[test]
@@ -79,7 +102,7 @@ fn labels_of_the_compose_cluster_cause_no_warning() {
 fn each_deliberate_defect_is_activated_by_a_test() {
     let read = |folder| String::from_iter(rust_files(folder).iter().flat_map(fs::read_to_string));
     let tests = read("cluster-tests/tests") + &read("cluster-tests/simulation/tests");
-    let (_, variants) = include_str!("core/model/mutation.rs")
+    let (_, variants) = include_str!("gossip/protocol/model/mutation.rs")
         .split_once("pub enum Mutation {")
         .unwrap();
     let variants = variants.split('}').next().unwrap().lines().map(str::trim);
@@ -99,10 +122,13 @@ fn each_deliberate_defect_is_activated_by_a_test() {
 #[test]
 fn each_folder_of_src_is_a_package_of_the_map() {
     let map = include_str!("lib.rs");
-    let entries = fs::read_dir(root().join("src")).unwrap();
-    let paths = entries.map(|entry| entry.unwrap().path());
+    let entries = ["src", "src/gossip"].map(|folder| fs::read_dir(root().join(folder)).unwrap());
+    let paths = entries
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path());
 
-    for folder in paths.filter(|path| path.is_dir()) {
+    for folder in paths.filter(|path| path.is_dir() && !path.ends_with("gossip")) {
         let name = folder.file_name().unwrap().to_str().unwrap();
         assert!(folder.join("Cargo.toml").is_file(), "{name} is no package");
         assert!(map.contains(&format!("`{name}`")), "lib.rs lacks {name}");
@@ -142,11 +168,11 @@ fn readme_and_crates_show_the_example_that_the_gate_runs() {
     let file = read("examples/workers.rs");
     let (_header, example) = file.split_once("\n\n").unwrap();
 
-    for page in ["README.md", "src/lib.rs", "src/node/lib.rs"] {
+    for page in ["README.md", "src/lib.rs", "src/gossip/front/lib.rs"] {
         let text = read(page)
             .replace("//! ", "")
             .replace("//!", "")
-            .replace("weft::node", "weft_node");
+            .replace("weft::node", "weft_gossip");
         assert!(text.contains(example), "{page}");
     }
 }

@@ -89,6 +89,14 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     if std::env::args_os().skip(1).eq([local::watchdog::ARGUMENT]) {
         return local::watchdog::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    if std::env::args_os()
+        .nth(1)
+        .is_some_and(|word| word == local::light::ARGUMENT)
+    {
+        up::log::start_plain();
+        let ended = local::light::run().inspect_err(|error| tracing::error!("{error:#}"));
+        return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     // Other commands may have this word as a value. They only start a little later.
     if std::env::args_os().any(|argument| argument == "up") {
         up::reexec::use_one_heap();
@@ -228,10 +236,12 @@ async fn dispatch(
                 (false, true) => Some(chaos::ChaosTrust::Secret),
                 (false, false) => None,
             };
+            let light = args.light.unwrap_or_default();
             Ok(Box::pin(chaos::run_with(
                 output,
                 args.into(),
                 trust,
+                light,
                 program?,
                 isolated,
             ))

@@ -9,15 +9,12 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing_mutex::stdsync::Mutex;
+use weft_agent::search::SeedSearch;
 use weft_core::{
     allocator::{Action, AllocatorError},
-    diagnosis::{
-        fault::{FaultCode, FaultSubject},
-        list,
-    },
+    diagnosis::list,
     ipam::DefaultPools,
     membership::MemberStatus,
     model::{NetworkId, NodeId},
@@ -26,17 +23,12 @@ use weft_core::{
 };
 use weft_raft::{ProposeError, Raft};
 use weft_store::Store;
-use weft_transport::{Backoff, Handle, Stopped, streams::AllocatorGuard};
+use weft_transport::{Backoff, Handle, Stopped};
 
 use crate::{
     Context, ControllerError, Dependencies, MemberDirectory, NamedMember,
     cluster::{ClusterClient, RequestLoad, answered, ask_all, requests::MemberRequest},
-    context::{
-        entropy,
-        faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
-        local_store::LocalStore,
-        proposal_error,
-    },
+    context::{entropy, local_store::LocalStore, proposal_error},
 };
 
 /// How long a start waits for the leader of an existing allocator.
@@ -94,13 +86,6 @@ impl From<Stopped> for AllocatorStartError {
     }
 }
 
-/// The search for members, which the daemon owns.
-#[doc(hidden)]
-pub trait SeedCheck: Send + Sync {
-    /// Asks all seeds, and returns those that are no members.
-    fn missing_seeds(&self) -> BoxFuture<'_, Result<Vec<String>, Stopped>>;
-}
-
 /// See the [module](self).
 #[doc(hidden)]
 pub struct AllocatorStart {
@@ -110,9 +95,7 @@ pub struct AllocatorStart {
     store: LocalStore,
     cluster: ClusterClient,
     members: MemberDirectory,
-    /// `None` in a cluster with tokens.
-    guard: Option<AllocatorGuard>,
-    seeds: OnceLock<Weak<dyn SeedCheck>>,
+    seeds: OnceLock<Weak<SeedSearch>>,
     /// The node that has received the permit from this one last, and when.
     permit: Mutex<Option<(NodeId, Instant)>>,
     started: Instant,
@@ -126,14 +109,13 @@ impl AllocatorStart {
         context: &Context,
         members: &MemberDirectory,
     ) -> Arc<Self> {
-        context.faults().register(Self {
+        Arc::new(Self {
             context: context.clone(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
             store: LocalStore::new(&parts.store),
             cluster: ClusterClient::new(parts, context),
             members: members.clone(),
-            guard: parts.tls.allocator_guard().cloned(),
             seeds: OnceLock::new(),
             permit: Mutex::default(),
             started: Instant::now(),
@@ -142,7 +124,7 @@ impl AllocatorStart {
     }
 
     /// Must be called before the node answers requests.
-    pub fn set_seed_check(&self, seeds: Weak<dyn SeedCheck>) {
+    pub fn set_seed_check(&self, seeds: Weak<SeedSearch>) {
         self.seeds.get_or_init(|| seeds);
     }
 
@@ -367,25 +349,5 @@ impl AllocatorStart {
         let is_encrypted = self.handle.record(ENCRYPTION, ()).await?.is_some();
         Ok((is_encrypted || !settings.is_encrypted)
             && (settings.pools.is_none() || settings.pools == pools))
-    }
-}
-
-impl FaultSource for AllocatorStart {
-    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
-        let Some((guard, own)) = self.guard.as_ref().zip(self.context.founding_id()) else {
-            return known_faults(Vec::new());
-        };
-        let alive = inputs
-            .members
-            .iter()
-            .filter(|named| named.member.state.is_alive())
-            .count();
-        let faults = guard.others().into_iter().map(|(other, address)| {
-            let place = if address.port() == 0 { address.ip().to_string() } else { address.to_string() };
-            let message = format!("two allocators: this node belongs to {own} (live members: {alive}), and the node at {place} to {other}, so their groups share no members, tables or networks");
-            let remedy = "give up one group: stop all nodes that `weft members` lists as alive in it with `weft leave --force`, then empty their data directories, and start them again";
-            FaultCode::TwoAllocators.problem(FaultSubject::ThisNode, message).with_remedy(": ", remedy)
-        });
-        known_faults(faults.collect())
     }
 }

@@ -3,6 +3,7 @@
 use std::vec;
 
 use bincode::{Decode, Encode};
+use weft_agent::reachability::{Reachability, ReachabilityRequest};
 use weft_core::{
     allocator::{StateComparison, TransferReply},
     wire::{ca_rotation::MemberTrust, codec, keyring::CommittedKeyring},
@@ -17,7 +18,6 @@ use super::{
     bench::BenchReply,
     cluster::requests::{MemberRequest, VoterReply},
     diagnosis,
-    members::reachability::{Reachability, ReachabilityRequest},
     services::PortAnswer,
     trust::{
         authority::{AuthoritiesReply, CaRotationReply},

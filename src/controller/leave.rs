@@ -35,9 +35,7 @@ impl Controller {
         if self.context.is_registered().await? {
             self.ephemeral.leave().await?;
         }
-        self.parts.handle.leave().await?;
-        // The event loop sends the messages before it answers again.
-        Ok(self.parts.handle.now().await.map(drop)?)
+        Ok(self.context.agent().announce_leave().await?)
     }
 
     /// Waits until this node has left the cluster.

@@ -55,10 +55,7 @@ use weft_transport::{
 };
 
 use self::{
-    context::{
-        host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks,
-        pending_removals::PendingRemovals,
-    },
+    context::{host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks},
     diagnosis::{DiagnosisInputs, Diagnostics},
     feature::{NetworkFeature, NetworkFeatures},
     ipam::IpamDrivers,
@@ -71,7 +68,7 @@ use self::{
 #[doc(hidden)]
 pub use self::networks::unused::{DEFINITION_OPTION, EngineContainers, PROJECT_LABEL};
 #[doc(hidden)]
-pub use allocator_start::{AllocatorSettings, AllocatorStart, AllocatorStartError, SeedCheck};
+pub use allocator_start::{AllocatorSettings, AllocatorStart, AllocatorStartError};
 #[doc(hidden)]
 pub use bench::{BENCH_CAPABILITY, BENCH_MAX, LEADERLESS_BENCH_CAPABILITY};
 pub use bench::{
@@ -80,12 +77,10 @@ pub use bench::{
 };
 pub use cluster::bench::{BENCH_NETWORK, BenchKind, BenchPlan};
 pub use cluster::error::is_removal_error;
-#[doc(hidden)]
-pub use context::barrier::BUILT_IN_CAPABILITY;
-pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
+pub use context::barrier::Freshness;
 pub use context::faults::Faults;
 #[doc(hidden)]
-pub use context::faults::{FaultReporter, is_warning_of_network};
+pub use context::faults::is_warning_of_network;
 pub use decode::{MessageDirection, decode_any};
 pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges, DenialReport, PolicyTrace};
 #[doc(hidden)]
@@ -101,15 +96,13 @@ pub use endpoints::names::EndpointNames;
 pub use endpoints::podman::PodmanReport;
 pub use endpoints::properties::UpdateEndpoint;
 pub use error::{ControllerError, OwnerNode, ServiceError};
-pub use members::MemberWithHistory;
-pub use members::reachability::Reachability;
+#[doc(hidden)]
+pub use members::firewall::detect_firewall;
 pub use members::versions::reads_actions;
 pub use members::voters::{
     VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait,
 };
-#[doc(hidden)]
-pub use members::watch::StateOrLabels;
-pub use members::watch::{MemberLabels, MemberWatch, MemberWatchEvent};
+pub use members::watch::MemberWatch;
 pub use networks::default_pools::PoolInUse;
 #[doc(hidden)]
 pub use networks::update::PLUGIN_UPDATE_CAPABILITY;
@@ -128,8 +121,6 @@ pub use services::{
 };
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine, StatusView};
 pub use stream_handlers::RaftStreams;
-#[doc(hidden)]
-pub use tables::request::{KeyRange, PutOptions};
 pub use trust::TrustServices;
 pub use trust::authority::Authority;
 pub use trust::certificate::{Certificate, Lifetimes};
@@ -142,9 +133,13 @@ pub use trust::keys::{KeyRotationReport, Keys};
 pub use trust::node_removal::RemovedMember;
 pub use view::{
     CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointRequest, EndpointState,
-    EndpointView, EngineEndpoint, EngineView, ListedNetwork, NamedMember, NamedTransition,
-    NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, SubnetRequest, TableSummary,
-    UpdateNetwork,
+    EndpointView, EngineEndpoint, EngineView, ListedNetwork, NetworkView, ReservedAddress, Sandbox,
+    SandboxRequest, Setup, SubnetRequest, UpdateNetwork,
+};
+pub use weft_agent::{
+    members::{MemberLabels, MemberWatchEvent, MemberWithHistory, NamedMember, NamedTransition},
+    reachability::{PeerReachability, Reachability},
+    tables::{Applied, LaggingMember, LogPosition, TableSummary},
 };
 
 pub use self::{
@@ -153,7 +148,7 @@ pub use self::{
     context::Context,
     drivers::DriverReports,
     endpoints::{Endpoints, engine::EngineEndpoints, publish::EntryPublisher},
-    members::{MemberDirectory, reachability::PeerReachability},
+    members::MemberDirectory,
     networks::Networks,
     tables::NetworkTables,
     trust::{
@@ -249,11 +244,11 @@ pub struct Controller {
 impl Controller {
     /// Creates a controller. [`Self::run`] must run concurrently.
     pub fn new(parts: Dependencies) -> Self {
-        let removals = Arc::<PendingRemovals>::default();
-        let context = Context::new(&parts, removals.clone());
-        let locks = context.faults().register(NetworkLocks::default());
+        let context = Context::new(&parts);
+        let locks = NetworkLocks::new(context.agent().entry_locks.clone());
+        let locks = context.faults().register(locks);
         let sandbox_dns = SandboxDns::default();
-        let publisher = EntryPublisher::new(&parts, &context, &locks, &removals, &sandbox_dns);
+        let publisher = EntryPublisher::new(&parts, &context, &locks, &sandbox_dns);
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
@@ -280,8 +275,8 @@ impl Controller {
             &host_guard,
             &features,
         );
-        let tables = NetworkTables::new(&parts, &context, &locks, &removals, &members, &endpoints);
-        let reachability = PeerReachability::new(&parts, &context);
+        let tables = NetworkTables::new(&parts, &context, &endpoints);
+        let reachability = PeerReachability::new(context.agent());
         let engine = EngineEndpoints::new(
             &parts, &context, &locks, &publisher, &ipam, &addresses, &networks, &endpoints,
         );
@@ -306,7 +301,7 @@ impl Controller {
             &host_guard,
             attachments.feed_positions(),
         );
-        let policies = Policies::new(&parts, &context, &members);
+        let policies = Policies::new(&parts, &context);
         let registered: [Arc<dyn NetworkFeature>; _] =
             [Arc::new(services.clone()), policies.clone()];
         features.register(&registered);

@@ -1,31 +1,23 @@
 //! The start of the controller: it publishes the stored entries, then runs the background tasks of the services.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
-use weft_core::{
-    model::{NetworkId, NodeRecord},
-    tables::NODES,
-};
+use weft_core::model::NetworkId;
 use weft_raft::ClusterLogUpdate;
-use weft_transport::{PutError, Stopped};
+use weft_transport::Stopped;
 
 use super::{
-    Controller, ControllerError, Restores,
-    context::{VERSION, local_store::LocalStore, pending_removals::FIRST_RETRY},
+    Controller, ControllerError, Restores, context::local_store::LocalStore,
+    members::firewall::watch_for_firewall,
 };
 
 /// Time limit for running operations when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);
 /// How long a starting node waits for the list of networks before it publishes its stored entries.
 const LIST_WITHIN: Duration = Duration::from_secs(3);
-/// Number of stored entries that the event loop publishes in one turn.
-const RESTORED_AT_ONCE: usize = 64;
 
 impl Controller {
     /// Publishes the entries on disk, then follows the cluster until `shutdown`.
@@ -41,7 +33,11 @@ impl Controller {
         let early = [
             self.clone().forward_cluster_log(updates).boxed(),
             self.attachments.clone().feed_cluster_tables().boxed(),
-            self.members.clone().follow_former_records().boxed(),
+            self.members
+                .shared()
+                .clone()
+                .follow_former_records()
+                .boxed(),
             // The comparison with the leader's state needs these.
             self.members.clone().follow_leader().boxed(),
             self.trust.removal.clone().follow_removed().boxed(),
@@ -50,7 +46,7 @@ impl Controller {
         let of_trust = if self.context.has_tokens() {
             self.trust.keys.clone().ask_for_keys().boxed()
         } else {
-            self.with_allocator(self.members.clone().keep_registered_listed())
+            self.with_allocator(self.members.shared().clone().keep_registered_listed())
         };
         for task in early.into_iter().chain([of_trust]) {
             monitor.spawn_on(&mut tasks, task);
@@ -73,12 +69,14 @@ impl Controller {
             self.members.clone().report_members().boxed(),
             self.members.clone().publish_paths().boxed(),
             self.members.clone().store_path_history().boxed(),
-            self.reachability
-                .clone()
-                .watch_for_firewall(LocalStore::new(&self.parts.store))
-                .boxed(),
+            watch_for_firewall(
+                self.reachability.clone(),
+                self.parts.handle.clone(),
+                LocalStore::new(&self.parts.store),
+            )
+            .boxed(),
             self.publisher.clone().retry_removals().boxed(),
-            self.tables.expiry.clone().run().boxed(),
+            self.tables.shared().clone().run_expiry().boxed(),
             self.addresses.clone().return_leases().boxed(),
             self.networks.clone().follow_routes(routes).boxed(),
             self.drivers.clone().log_dataplane_warnings().boxed(),
@@ -102,7 +100,7 @@ impl Controller {
         ];
         let with_tokens = self.context.has_tokens().then(|| {
             [
-                self.tables.clone().follow_built_in().boxed(),
+                self.tables.shared().clone().follow_built_in().boxed(),
                 self.trust.keys.clone().follow_keys().boxed(),
                 self.trust.authorities.clone().lead_ca_rotation().boxed(),
                 self.trust.keys.clone().rotate_when_due().boxed(),
@@ -174,20 +172,7 @@ impl Controller {
     /// Publishes the stored entries again, then marks the node as ready. Other nodes see no change.
     async fn restore_entries(&self) -> Result<(), ControllerError> {
         let entries = self.restore_network_entries().await?;
-        let record = NodeRecord {
-            name: self.context.own_name().clone(),
-            version: VERSION.to_owned(),
-        };
-
-        let mut published = self.members.initial_entries().await?;
-        // The node counts as ready when its name is published, so this entry is the last one.
-        published.push(NODES.entry(&self.context.node(), &record));
-        for entry in published {
-            let handle = &self.parts.handle;
-            put_until_done(|| handle.put_entry_deferred(NetworkId::CLUSTER, entry.clone())).await?;
-        }
-        self.parts.handle.ready().await?;
-        self.context.readiness().mark_restored();
+        self.members.publish_start().await?;
         tracing::info!(entries, "restored entries from disk");
         Ok(())
     }
@@ -224,56 +209,7 @@ impl Controller {
             // The setup of the new network deletes them.
             return Ok(0);
         }
-        let mut entries = self.publisher.stored_entries(network).await?;
-        entries.extend(
-            self.store
-                .access(move |store| store.timed_entries(network))
-                .await?,
-        );
-        entries.extend(self.tables.expiry.restore(network).await?);
-        // Several endpoints may have the same key.
-        let mut newest = BTreeMap::new();
-        for (entry, written) in &entries {
-            let time = newest.entry((&entry.table, &entry.key)).or_insert(written);
-            *time = written.max(*time);
-        }
-        let handle = &self.parts.handle;
-        if !entries.is_empty() {
-            self.context.attach(network).await?;
-        }
-        for part in entries.chunks(RESTORED_AT_ONCE) {
-            let mut part = part.to_vec();
-            part.retain(|(entry, written)| newest[&(&entry.table, &entry.key)] == written);
-            put_until_done(|| handle.put_timed(network, part.clone(), true)).await?;
-        }
-        Ok(newest.len())
+        let of_endpoints = self.publisher.stored_entries(network).await?;
+        Ok(self.tables.shared().restore(network, of_endpoints).await?)
     }
-}
-
-async fn put_until_done<F>(put: impl Fn() -> F) -> Result<(), ControllerError>
-where
-    F: Future<Output = Result<(), PutError>>,
-{
-    while let Err(error) = put().await {
-        if !is_transient(error.into())? {
-            break;
-        }
-        tokio::time::sleep(FIRST_RETRY).await;
-    }
-    Ok(())
-}
-
-/// Returns whether to retry a write. Permanent errors are logged, and the entry is skipped.
-fn is_transient(error: ControllerError) -> Result<bool, ControllerError> {
-    if matches!(error, ControllerError::Stopped) {
-        return Err(error);
-    }
-    let is_transient = matches!(
-        error,
-        ControllerError::Backpressure | ControllerError::DiskFull(_)
-    );
-    if !is_transient {
-        tracing::warn!(%error, "cannot publish an entry from disk, skipped");
-    }
-    Ok(is_transient)
 }

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
+use weft_agent::{calls, members::removed::REMOVED_ANSWER};
 use weft_core::{model::NodeId, wire::codec};
 use weft_raft as raft;
 use weft_raft::{RaftTransport, TransportError};
@@ -15,11 +16,7 @@ use weft_transport::{
 
 use super::{
     Controller, ControllerError, TrustServices,
-    cluster::{
-        error::{REMOVED, is_removal_error},
-        forward::Forwarder,
-        requests::MemberRequest,
-    },
+    cluster::{error::is_removal_error, forward::Forwarder, requests::MemberRequest},
     diagnosis::DiagnosisAnswers,
 };
 
@@ -35,7 +32,7 @@ impl Handler for Controller {
                 .node
                 .is_some_and(|node| self.is_rejected(node, service))
             {
-                return Err(CallRejection(REMOVED.to_owned()));
+                return Err(CallRejection(REMOVED_ANSWER.to_owned()));
             }
             if service == Service::Join {
                 return Ok(self.trust.joins.answer_join(caller, &request).await);
@@ -141,10 +138,7 @@ impl Controller {
     ) -> Result<Bytes, CallRejection> {
         match service {
             Service::Sync | Service::Datagrams => {
-                let answer = self.parts.handle.answer(from, request).await;
-                let answer = answer.map_err(|stopped| CallRejection(stopped.to_string()))?;
-                let answer = answer.map_err(|error| CallRejection(error.to_string()))?;
-                Ok(answer.into())
+                calls::answer_sync(&self.parts.handle, from, request).await
             }
             Service::Raft if !self.ephemeral.accepts_raft_of(from).await => Err(CallRejection(
                 "this node has no data directory, and takes no vote".to_owned(),
@@ -153,16 +147,13 @@ impl Controller {
             Service::Propose => Ok(self.parts.raft.handle_propose(from, request).await),
             Service::Keys => self.answer_keys(from, &request).await,
             Service::Reachability => {
-                let handle = &self.parts.handle;
-                let of_paths = handle.answer_path_call(from, source, request.clone()).await;
-                if let Some(reply) =
-                    of_paths.map_err(|stopped| CallRejection(stopped.to_string()))?
-                {
-                    return Ok(reply.into());
-                }
-                self.reachability
-                    .answer_reachability(from, source.ip(), &request)
-                    .await
+                calls::answer_reachability(
+                    &self.parts.handle,
+                    &self.reachability,
+                    (from, source),
+                    request,
+                )
+                .await
             }
             Service::Join => Err(CallRejection(
                 "internal error: join request in the wrong handler".to_owned(),

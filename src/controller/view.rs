@@ -7,13 +7,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
     model::{
-        DnsName, EndpointId, EndpointRecord, Labels, Mac, Name, NetworkId, NetworkRecord, NodeId,
-        Prefix, TableName,
+        DnsName, EndpointId, EndpointRecord, Mac, Name, NetworkId, NetworkRecord, NodeId, Prefix,
     },
     netdb::SyncState,
 };
 use weft_driver::{EncryptionView, InterfaceName, Route, SandboxPlace, Scope};
-use weft_transport::TransitionView;
 
 /// `POST /v1/networks`: the network to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -237,15 +235,6 @@ pub struct ReservedAddress {
     pub endpoint: Option<EndpointId>,
 }
 
-/// One table of `GET /v1/networks/{network}/tables`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct TableSummary {
-    /// The table.
-    pub name: TableName,
-    /// Number of visible entries.
-    pub entries: u64,
-}
-
 /// The container engine of this node's host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EngineView {
@@ -259,29 +248,6 @@ pub struct EngineView {
     pub dns_blocked: Option<String>,
     /// Networks and containers of the engine that cannot be used, each with the remedy.
     pub problems: Vec<String>,
-}
-
-/// A member, with the data that it publishes.
-#[derive(Clone, Debug)]
-pub struct NamedMember {
-    /// Its state in the failure detector.
-    pub member: weft_transport::MemberView,
-    /// Its name; `None` until its record arrives.
-    pub name: Option<Name>,
-    /// The version of its program.
-    pub version: Option<String>,
-    /// Its labels, set by its operator.
-    pub labels: Labels,
-    /// Its optional features.
-    pub capabilities: Vec<Name>,
-    /// Whether it is the leader.
-    pub is_leader: bool,
-    /// Whether it is a voter, as far as this node knows.
-    pub is_voter: bool,
-    /// Its last state change.
-    pub last: Option<NamedTransition>,
-    /// Its stale entries, if its daemon is away and its endpoints answer.
-    pub away: Option<weft_core::stale::AwayMember>,
 }
 
 /// Kind of a driver.
@@ -336,19 +302,6 @@ pub struct DriverInfo {
     pub networks: Vec<Name>,
     /// State that the driver reports, in its own format.
     pub state: serde_json::Value,
-}
-
-/// A state change of a member, with node names.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NamedTransition {
-    /// The change, its time and its cause.
-    pub view: TransitionView,
-    /// The member's name, if known.
-    pub name: Option<Name>,
-    /// The node that reported or detected the change.
-    pub by: Option<NodeId>,
-    /// The name of that node.
-    pub by_name: Option<Name>,
 }
 
 /// `PATCH /v1/networks/{network}`: changes of options. Other options keep their values.

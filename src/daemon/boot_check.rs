@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use tokio::{task::spawn_blocking, time::sleep};
+use weft_agent::search::ask;
 use weft_core::{
     membership::MemberStatus,
     model::{Boot, nearest_first},
@@ -14,8 +15,6 @@ use weft_core::{
 };
 use weft_store::Store;
 use weft_transport::{Handle, RetryLog, Stopped, clock, streams::Dialer};
-
-use crate::known_members::ask;
 
 /// Pause before each request, and after a failed write.
 const RETRY_EVERY: Duration = Duration::from_secs(2);

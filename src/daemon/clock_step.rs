@@ -23,7 +23,8 @@ pub fn file(socket: &Path) -> PathBuf {
 }
 
 /// Applies the file after each signal. It ends only if the signal cannot be handled.
-pub(super) async fn follow(file: PathBuf) {
+#[doc(hidden)]
+pub async fn follow(file: PathBuf) {
     let Ok(mut signals) = signal(SignalKind::user_defined1()) else {
         return;
     };

@@ -20,6 +20,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_agent::{
+    address::{self, AddressMonitor, Advertised, HostPort},
+    search::{self, MemberSearch, SeedSearch},
+    threads::{CallDispatcher, ProtocolThread, ProtocolThreads, run_on},
+};
 use weft_api::http::{
     self, LocalApi,
     types::{Code, Failure},
@@ -48,27 +53,23 @@ use weft_transport::{
 };
 
 use super::{
-    DaemonError, StartOptions, StartedNode,
-    address::{self, Advertised, monitor::AddressMonitor},
-    api_tls,
+    DaemonError, StartOptions, StartedNode, api_tls,
     control::{ControlServer, StartProgress},
     disk_space, drivers,
     duplicate_id::{self, PendingCheck},
     engine_cleanup,
     entry_journal::EntryJournal,
     founding::{self, VOTERS},
-    known_members, last_error,
+    host::{DaemonHost, address_settings, host_ports},
+    known_members::{self, StoredMembers},
+    last_error,
     listeners::{Listeners, PluginListener},
     member::LocalMember,
     node_names,
     paths::{self, PathKeeper, first_contact, public_addresses},
-    recent_boot, recovery,
-    seed_search::SeedSearch,
-    stale,
-    threads::{CallDispatcher, ProtocolThread, ProtocolThreads, run_on},
-    token_file,
+    recent_boot, recovery, stale, token_file,
 };
-use crate::config::{Config, ContainerDns, HostDefaults, Profile, Seed, is_docker_expected};
+use crate::config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected};
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -81,10 +82,6 @@ const LOADED_WITHIN: Duration = Duration::from_secs(2);
 /// How long a node with an expired certificate waits for the time of the other members, and the interval of the check.
 const COMPARED_WITHIN: Duration = Duration::from_secs(10);
 const COMPARE_EVERY: Duration = Duration::from_millis(100);
-/// How long the start of a node with a shared secret waits for a first member. Reads wait longer.
-const CONTACTED_WITHIN: Duration = Duration::from_secs(1);
-/// Interval between checks whether the node is ready.
-const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// Reason for the end of the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,7 +176,7 @@ impl Daemon {
         let known = (member.identity.node, &*remembered);
         let search_start = Instant::now();
         progress.begin_wait("selecting its address");
-        let advertised = address::choose(config, sockets.addr, known).await;
+        let advertised = address::choose(&address_settings(config), sockets.addr, known).await;
 
         // The id of a new node has just been admitted.
         let others = remembered
@@ -399,7 +396,7 @@ impl Daemon {
             asked.await.map_err(anyhow::Error::from)?;
         }
         let seeds = embedding.map_or_else(
-            || watch::Sender::new(config.join.clone()),
+            || watch::Sender::new(host_ports(&config.join)),
             |embedding| embedding.seeds.clone(),
         );
         daemon.search_members(seeds, dialer.clone(), unchecked, refusals);
@@ -419,7 +416,7 @@ impl Daemon {
                 daemon.advertised.address,
             ));
         }
-        daemon.follow_address(config, dialer, moves);
+        daemon.follow_address(config, moves);
         Ok(daemon)
     }
 
@@ -515,13 +512,14 @@ impl Daemon {
 
     fn search_members(
         &mut self,
-        seeds: watch::Sender<Vec<Seed>>,
+        seeds: watch::Sender<Vec<HostPort>>,
         dialer: Dialer,
         unchecked: Option<PendingCheck>,
         refusals: oneshot::Sender<DaemonError>,
     ) {
-        let search = known_members::MemberSearch {
-            controller: self.controller.clone(),
+        let search = MemberSearch {
+            reachability: self.controller.reachability.clone(),
+            host: Arc::new(DaemonHost),
             handle: self.handle.clone(),
             dialer,
             seeds,
@@ -531,11 +529,11 @@ impl Daemon {
         if !has_tokens {
             let seed_search = Arc::new(SeedSearch::new(
                 search.clone(),
-                self.store.clone(),
+                Arc::new(StoredMembers(self.store.clone())),
                 self.outdated_boot.clone(),
             ));
             self.seed_search = Some(seed_search.clone());
-            let check = Arc::<SeedSearch>::downgrade(&seed_search);
+            let check = Arc::downgrade(&seed_search);
             self.controller.allocator_start.set_seed_check(check);
             self.spawn(async move { seed_search.run().await });
         }
@@ -566,16 +564,15 @@ impl Daemon {
         });
     }
 
-    fn follow_address(&self, config: &Config, dialer: Dialer, moves: oneshot::Sender<IpAddr>) {
-        let follower = AddressMonitor {
-            advertised: self.advertised,
-            controller: self.controller.clone(),
-            handle: self.handle.clone(),
-            dialer,
-            time_limit: config.membership.neighbour_silence * 3,
-            seeds: config.join.clone(),
-            name: config.advertise_name.clone(),
-        };
+    fn follow_address(&self, config: &Config, moves: oneshot::Sender<IpAddr>) {
+        let controller = &self.controller;
+        let follower = AddressMonitor::new(
+            controller.context.agent(),
+            &controller.reachability,
+            self.advertised,
+            address_settings(config),
+            &config.membership,
+        );
         let stop = self.stop_services.clone();
         let removal = self.controller.trust.removal.clone();
         self.tasks.spawn(async move {
@@ -635,9 +632,9 @@ impl Daemon {
                 tracing::error!(%error, "the controller failed");
             }
         });
-        self.tasks.spawn(known_members::remember(
+        self.tasks.spawn(search::remember(
             self.handle.clone(),
-            self.store.clone(),
+            Arc::new(StoredMembers(self.store.clone())),
             last_others,
             self.stop_services.clone(),
         ));
@@ -675,13 +672,12 @@ impl Daemon {
 
     /// Waits until the node has restored its own entries from disk.
     pub(crate) async fn until_ready(&self) -> Result<(), DaemonError> {
-        let published = || self.handle.record(NODES, self.member.identity.node);
-        while published().await.map_err(anyhow::Error::from)?.is_none() {
-            sleep(ASK_EVERY).await;
-        }
+        let published = self
+            .handle
+            .until_record(NODES, self.member.identity.node, |_, _| false);
+        published.await.map_err(anyhow::Error::from)?;
         if let Some(search) = &self.seed_search {
-            // A node also starts if no seed answers.
-            let _ = timeout(CONTACTED_WITHIN, search.until_contacted()).await;
+            search.until_contacted().await;
         }
         Ok(())
     }
@@ -907,10 +903,7 @@ fn node_config(
     config: &Config,
     gossip: &netdb::GossipSettings,
 ) -> node::NodeConfig {
-    let netdb = gossip.apply(match config.profile {
-        Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),
-        Profile::Wan => netdb::NetDbConfig::wan(),
-    });
+    let netdb = gossip.apply(netdb::NetDbConfig::of(config.profile));
     #[cfg(any(debug_assertions, feature = "mutations"))]
     let netdb = netdb::NetDbConfig {
         mutated: super::defects::of_netdb(),

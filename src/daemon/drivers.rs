@@ -12,11 +12,12 @@ use nix::{
     unistd::{AccessFlags, access},
 };
 use tokio_util::sync::CancellationToken;
+use weft_agent::{address::Advertised, members::capabilities::BUILT_IN_CAPABILITY};
 use weft_api::http::{UnixServer, types::Code};
 use weft_containers::docker::{engine, plugin as docker};
 use weft_controller::{
-    BENCH_CAPABILITY, BUILT_IN_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY,
-    PLUGIN_UPDATE_CAPABILITY, reads_actions,
+    BENCH_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY,
+    reads_actions,
 };
 use weft_core::{
     model::{Name, NetworkId, NodeId, Vtep},
@@ -31,7 +32,6 @@ use weft_plugin::{self as plugin, Directories, Getter};
 use weft_store::Store;
 use weft_transport::{clock, host_address::source_towards};
 
-use super::address::Advertised;
 use super::{engine_cleanup, entry_journal::EntryJournal, listeners::PluginListener};
 use crate::{
     DaemonError,

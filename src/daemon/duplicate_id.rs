@@ -19,6 +19,10 @@ use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
 };
+use weft_agent::{
+    address::Advertised,
+    search::{MemberSearch, ask},
+};
 use weft_api::http::types::{Code, Failure};
 use weft_controller::{Faults, ask_for_containers, is_removal_error};
 use weft_core::{
@@ -31,11 +35,7 @@ use weft_transport::{
     streams::{Dialer, Limits},
 };
 
-use super::{
-    DaemonError,
-    address::Advertised,
-    known_members::{MemberSearch, ask, removed},
-};
+use super::{DaemonError, known_members::removed};
 
 /// The file in the data directory that makes the next start wait too.
 const UNCHECKED_FILE: &str = "unchecked";
@@ -88,7 +88,7 @@ pub(super) async fn reject(
         let address = identity_in(&reply).map(|identity| identity.addr);
         (address != Some(advertised.address)).then_some(addr)
     };
-    let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_daemon(*addr);
+    let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_node(*addr);
     let at_former = join_all(advertised.former.filter(elsewhere).map(answer));
     let (replies, at_former) = tokio::join!(ask_members(dialer, &members), at_former);
     let replies = replies?;
@@ -215,10 +215,7 @@ impl PendingCheck {
                 problems: Vec::new(),
                 warnings,
             };
-            search
-                .controller
-                .reachability
-                .report_faults("identity", faults);
+            search.reachability.report_faults("identity", faults);
         };
         report(vec!["this node has started without its former address, and has reached no member since: it could be a copy, so it sends no gossip until one answers".to_owned()]);
         let dialer = Dialer::new(search.dialer.tls().clone(), &Limits::default());

@@ -2,30 +2,38 @@
 //!
 //! Where `weft up` replaces its process, as after a change of the host's address, an embedded daemon starts its parts again.
 
-use std::{net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
+use weft_agent::{
+    AgentError, NodeExtension, NodeState, RunningNode,
+    address::{self, HostPort},
+    tables::Reply,
+    threads::ProtocolThreads,
+};
 use weft_api::http::{
     LocalApi,
     types::{Code, Failure},
 };
 use weft_core::{
     membership::MemberStatus,
-    model::{Label, Labels, Name, NodeId},
+    model::{Label, Labels},
 };
 use weft_driver::{Overlay, Registry, RegistryError};
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 
 use crate::{
-    Daemon, DaemonError, ExitReason, SeedSearch, StartOptions, address,
+    Daemon, DaemonError, ExitReason, StartOptions,
     config::{Config, SecretSetting, Seed},
     control::{ControlServer, StartProgress},
-    founding, known_members,
+    founding,
+    host::{address_settings, host_ports},
+    known_members,
     listeners::Listeners,
     member::{self, ADDED_SEEDS_MAX, LocalMember},
-    threads::ProtocolThreads,
+    start_threads,
 };
 
 /// Adds a driver to the registry of each start.
@@ -41,19 +49,30 @@ pub struct Embedding {
     pub drivers: Vec<RegisterDriver>,
     pub secrets: Option<SharedSecrets>,
     /// The seeds that the program has named last.
-    pub seeds: watch::Sender<Vec<Seed>>,
+    pub seeds: watch::Sender<Vec<HostPort>>,
 }
 
-/// The current or last start.
-#[derive(Clone)]
-pub struct EmbeddedState {
-    pub node: NodeId,
-    pub name: Name,
-    pub address: SocketAddr,
-    /// `None` while the daemon starts again, and after its end.
-    pub api: Option<LocalApi>,
-    /// Also `None` in a cluster with tokens.
-    pub search: Option<Arc<SeedSearch>>,
+/// The daemon as an extension of the library's node.
+pub struct EmbeddedApi(pub LocalApi);
+
+impl NodeExtension for EmbeddedApi {
+    fn problems(&self) -> Reply<'_, Vec<String>> {
+        Box::pin(async {
+            let obstacles = self.0.obstacles().await.map_err(extension_error)?;
+            Ok(obstacles
+                .into_iter()
+                .map(|failure| failure.message)
+                .collect())
+        })
+    }
+
+    fn metrics(&self) -> Reply<'_, String> {
+        Box::pin(async { self.0.clone().metrics().await.map_err(extension_error) })
+    }
+}
+
+fn extension_error(failure: Failure) -> AgentError {
+    AgentError::Extension(failure.into())
 }
 
 impl Embedding {
@@ -72,7 +91,7 @@ impl Embedding {
     pub async fn run(
         self,
         config: Config,
-        state: &watch::Sender<Option<EmbeddedState>>,
+        state: &watch::Sender<Option<NodeState>>,
         stop: &CancellationToken,
     ) -> Result<(), DaemonError> {
         weft_lookup::disable_getent_on_this_thread();
@@ -86,14 +105,14 @@ impl Embedding {
         } else {
             Store::in_memory()?
         };
-        self.seeds.send_replace(config.join.clone());
+        self.seeds.send_replace(host_ports(&config.join));
         let mut daemon = EmbeddedDaemon {
             embedding: self,
             config,
             store,
         };
         loop {
-            let threads = ProtocolThreads::start()?;
+            let threads = start_threads()?;
             let next = Box::pin(daemon.run_once(threads.clone(), state, stop)).await;
             threads.join().await;
             if next?.is_break() {
@@ -114,7 +133,7 @@ impl EmbeddedDaemon {
     async fn run_once(
         &mut self,
         threads: Arc<ProtocolThreads>,
-        state: &watch::Sender<Option<EmbeddedState>>,
+        state: &watch::Sender<Option<NodeState>>,
         stop: &CancellationToken,
     ) -> Result<ControlFlow<()>, DaemonError> {
         let is_restart = state.borrow().is_some();
@@ -139,24 +158,30 @@ impl EmbeddedDaemon {
         };
         let api = daemon.local_api();
         let up = daemon.up();
-        let running = EmbeddedState {
+        let controller = api.controller();
+        let running = RunningNode {
+            agent: controller.context.agent().clone(),
+            tables: controller.tables.shared().clone(),
+            members: controller.members.shared().clone(),
+            search: daemon.seed_search.clone(),
+            extension: Some(Box::new(EmbeddedApi(api.clone()))),
+        };
+        let stopped = NodeState {
             node: up.node,
             name: up.name.clone(),
             address: up.address,
-            api: Some(api.clone()),
-            search: daemon.seed_search.clone(),
+            running: None,
         };
-        state.send_replace(Some(running.clone()));
+        state.send_replace(Some(NodeState {
+            running: Some(Arc::new(running)),
+            ..stopped.clone()
+        }));
 
         let ended = stop
             .run_until_cancelled(daemon.until_ended())
             .await
             .unwrap_or(Ok(ExitReason::Signal));
-        state.send_replace(Some(EmbeddedState {
-            api: None,
-            search: None,
-            ..running
-        }));
+        state.send_replace(Some(stopped));
         let reason = *ended.as_ref().unwrap_or(&ExitReason::Signal);
 
         if let Ok(current) = api.controller().members.labels().await {
@@ -202,22 +227,11 @@ impl EmbeddedDaemon {
         let is_new = store.identity()?.is_none();
         let may_found = embedding.secrets.is_none() && !member::may_join(config);
         let joins = embedding.secrets.is_none() && !may_found;
-        let without_seeds = Config {
-            join: Vec::new(),
-            ..config.clone()
-        };
-        // Unlike a service at a boot, a program must not wait for ever.
-        if is_new
-            && !joins
-            && timeout(
-                embedding.join_timeout,
-                address::choose(&without_seeds, sockets.addr, (NodeId::CLUSTER, &[])),
-            )
-            .await
-            .is_err()
-        {
-            let message = "this host has no address for other nodes, or its advertised name has none: set --listen, for example to 127.0.0.1:0";
-            return Err(Failure::new(Code::TimedOut, message).into());
+        if is_new && !joins {
+            let settings = address_settings(config);
+            let found =
+                address::until_available(&settings, sockets.addr, embedding.join_timeout).await;
+            found.map_err(|error| Failure::new(Code::TimedOut, error.to_string()))?;
         }
         let limit = if is_restart || !joins {
             Duration::MAX
@@ -274,18 +288,12 @@ impl EmbeddedDaemon {
         members.retain(|member| {
             Some(member.identity.node) != own && member.state != MemberStatus::Left
         });
-        let known = members.iter().take(ADDED_SEEDS_MAX).map(|member| Seed {
-            host: member.identity.addr.ip().to_string(),
-            port: member.identity.addr.port(),
-        });
-        self.config.join = self
-            .embedding
-            .seeds
-            .borrow()
+        let known = members
             .iter()
-            .cloned()
-            .chain(known)
-            .collect();
+            .take(ADDED_SEEDS_MAX)
+            .map(|member| member.identity.addr.into());
+        let seeds = self.embedding.seeds.borrow().clone();
+        self.config.join = seeds.into_iter().chain(known).map(Seed::of).collect();
         if !member::renew_id(&self.store)? {
             let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start a new node";
             return Err(Failure::new(Code::Removed, message).into());

@@ -1,6 +1,5 @@
 //! Start and stop of the daemon: the identity of the node, its sockets, and its parts in the order of their dependencies.
 
-mod address;
 mod api_tls;
 mod boot_check;
 #[doc(hidden)]
@@ -22,6 +21,8 @@ mod entry_journal;
 mod error;
 #[doc(hidden)]
 pub mod founding;
+#[doc(hidden)]
+pub mod host;
 mod known_members;
 #[doc(hidden)]
 pub mod last_error;
@@ -36,11 +37,9 @@ mod recent_boot;
 pub mod recovery;
 mod rejoin;
 mod secret_member;
-mod seed_search;
 mod stale;
 #[cfg(test)]
 mod tests;
-mod threads;
 mod token_file;
 
 use std::{path::PathBuf, sync::Arc};
@@ -51,15 +50,16 @@ use serde::Serialize;
 pub use self::error::DaemonError;
 #[doc(hidden)]
 pub use self::{
-    address::default_source,
     control::StartProgress,
     daemon::{Daemon, ExitReason},
     drivers::{namespaces, remove_engine_networks, remove_stale_names},
+    host::DaemonHost,
     member::lookup_seed,
     panics::record_panics,
-    seed_search::SeedSearch,
-    threads::may_block,
 };
+use weft_agent::threads::ProtocolThreads;
+#[doc(hidden)]
+pub use weft_agent::{address::default_source, threads::may_block};
 use weft_core::{
     model::{ClusterId, Name, NodeId},
     netdb::GossipSettings,
@@ -70,7 +70,6 @@ use weft_transport::{Sockets, trust::SharedSecrets};
 
 use self::{
     control::ControlServer, embedded::Embedding, listeners::Listeners, member::LocalMember,
-    threads::ProtocolThreads,
 };
 use crate::config::{Config, RelayMode};
 
@@ -148,7 +147,7 @@ pub async fn start(
         publish_ports,
         gossip: gossip.clone(),
         relay,
-        ..StartOptions::new(ProtocolThreads::start()?)
+        ..StartOptions::new(start_threads()?)
     };
     let started = start_parts(config, options, secret, may_found, is_requested, progress).await;
     match &started {
@@ -255,4 +254,8 @@ fn set_test_fault_point(store: &Store) {
         .nth(1)
         .and_then(|number| number.parse().ok());
     store.abort_at(side, number.unwrap_or(1));
+}
+
+fn start_threads() -> anyhow::Result<Arc<ProtocolThreads>> {
+    anyhow::Context::context(ProtocolThreads::start(), "cannot start a thread")
 }

@@ -1,7 +1,6 @@
 //! Identity of this node: read from disk, or created by initialising or joining a cluster.
 
 use std::{
-    collections::BTreeSet,
     fs,
     io::{self, Write},
     net::SocketAddr,
@@ -10,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
+use weft_agent::search;
 use weft_api::http::{
     paths::refusal_code,
     types::{Code, Failure},
@@ -21,7 +20,6 @@ use weft_core::{
     model::NodeId,
     wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
 };
-use weft_lookup::lookup;
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{
     RetryLog, Sockets, clock,
@@ -36,7 +34,9 @@ use crate::{
     DaemonError,
     config::{Config, DataplaneMode, Seed, read_text},
     control::StartProgress,
-    founding, last_error,
+    founding,
+    host::{DaemonHost, host_ports},
+    last_error,
     paths::{addresses, first_contact::WITHOUT_TUNNEL},
 };
 
@@ -46,8 +46,8 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 const NAME_FREE_WITHIN: Duration = Duration::from_secs(15);
 /// Limit of the members that a node adds to its seeds when it joins again.
 pub(super) const ADDED_SEEDS_MAX: usize = 16;
-/// Time limit for the lookup of a seed's name.
-const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
+/// Time limit for the handshake that shows the id of a seed.
+const IDENTIFIED_WITHIN: Duration = Duration::from_secs(5);
 /// Interval between checks for a missing token file.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -412,7 +412,7 @@ async fn store_seed(data_dir: &Path, admission: &Admission) -> Result<(), Daemon
     }
     let tls = Tls::new(&admission.credentials).map_err(anyhow::Error::from)?;
     // Otherwise the search for members asks the seed again.
-    if let Ok(node) = tls.node_at(seed, RESOLVED_WITHIN).await {
+    if let Ok(node) = tls.node_at(seed, IDENTIFIED_WITHIN).await {
         addresses::write(data_dir, &[(node, seed)].into())?;
     }
     Ok(())
@@ -453,30 +453,14 @@ fn refused(error: &JoinError) -> DaemonError {
     Failure::new(code, error.to_string()).into()
 }
 
-/// Returns the addresses of the seeds. Names that cannot be resolved in time are logged and skipped. `log` suppresses repeated
-/// warnings across retries.
+/// Returns the addresses of the seeds: see [`search::resolve`].
 pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
-    let looked_up = seeds.iter().map(lookup_seed);
-    let mut found = Vec::new();
-    for (seed, addresses) in seeds.iter().zip(join_all(looked_up).await) {
-        match addresses {
-            Ok(addresses) => found.extend(addresses),
-            Err(error) if log.is_new(format_args!("{seed}: {error}")) => {
-                tracing::warn!(%seed, %error, "cannot resolve the host, retrying");
-            }
-            Err(_logged) => {}
-        }
-    }
-    // Two names may belong to one host.
-    let mut seen = BTreeSet::new();
-    found.retain(|address| seen.insert(*address));
-    found
+    search::resolve(&DaemonHost, &host_ports(seeds), log).await
 }
 
 /// Returns the addresses of a host.
 pub async fn lookup_seed(seed: &Seed) -> io::Result<Vec<SocketAddr>> {
-    let addresses = timeout(RESOLVED_WITHIN, lookup(&seed.host, seed.port)).await;
-    addresses.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
+    search::lookup_seed(&DaemonHost, &seed.host_port()).await
 }
 
 fn id_file(data_dir: &Path) -> PathBuf {

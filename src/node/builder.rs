@@ -3,124 +3,115 @@
 use std::{
     fmt::{self, Display},
     path::PathBuf,
-    str::FromStr,
     sync::Arc,
     time::Duration,
 };
 
 use tokio::sync::watch;
-use weft_core::model::{Label, Name};
 use weft_daemon::{
-    config::{Config, DataplaneMode, DockerMode, HostDefaults, Layer, SecretLayer, SecretSetting},
-    embedded::Embedding,
+    DaemonHost,
+    config::{
+        Config, DataplaneMode, DockerMode, HostDefaults, Layer, Listen, SecretLayer, SecretSetting,
+        Seed,
+    },
+    embedded::{Embedding, RegisterDriver},
 };
 use weft_driver::{Driver, IpamDriver, NetworkAllocator, Origin};
-use weft_transport::clock;
+use weft_gossip::extension::{Call, RunNode, unique_name};
 
-use crate::{Error, Node, runtime};
-
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::{
+    Error, Node,
+    calls::{convert, of_daemon},
+};
 
 /// The settings of a [`Node`]. [`Self::start`] reports the first invalid one. No file and no environment variable changes them.
+///
+/// ```no_run
+/// # async fn example(token: &str) -> Result<(), weft_node::Error> {
+/// let node = weft_node::Node::builder()
+///     .join("10.0.0.1:9338", token)
+///     .data_dir("/var/lib/worker")
+///     .start()
+///     .await?;
+/// # Ok(()) }
+/// ```
 #[must_use]
 pub struct NodeBuilder {
+    common: weft_gossip::NodeBuilder,
+    /// The settings that a light node lacks.
     layer: Layer,
-    secret: SecretLayer,
-    embedding: Embedding,
-    error: Option<Error>,
+    drivers: Vec<RegisterDriver>,
 }
 
 impl NodeBuilder {
     pub(crate) fn new() -> Self {
         Self {
+            common: weft_gossip::Node::builder(),
             layer: Layer {
                 dataplane: Some(DataplaneMode::None),
                 docker: Some(DockerMode::Off),
                 ..Layer::default()
             },
-            secret: SecretLayer::default(),
-            embedding: Embedding {
-                has_data_dir: false,
-                has_socket: false,
-                join_timeout: JOIN_TIMEOUT,
-                drivers: Vec::new(),
-                secrets: None,
-                seeds: watch::Sender::default(),
-            },
-            error: None,
+            drivers: Vec::new(),
         }
     }
 
-    /// Sets the name, which is unique in the cluster. The default is the host name with a random suffix. A node with a data directory
-    /// keeps its first name.
-    pub fn name(mut self, name: impl Display) -> Self {
-        self.layer.name = self.parse("name", name);
-        self
+    /// See [`weft_gossip::NodeBuilder::name`]. A node with a data directory keeps its first name.
+    pub fn name(self, name: impl Display) -> Self {
+        self.with(|common| common.name(name))
     }
 
-    /// Sets the address for UDP and TCP. The default is port 9338 of all addresses; port 0 selects a free one.
-    pub fn listen(mut self, address: impl Display) -> Self {
-        self.layer.listen = self.parse("listen", address);
-        self
+    /// See [`weft_gossip::NodeBuilder::listen`].
+    pub fn listen(self, address: impl Display) -> Self {
+        self.with(|common| common.listen(address))
     }
 
-    /// Sets the address or the name at which other nodes reach this one, if it differs, as with a published port of a container.
-    pub fn advertise(mut self, address: impl Display) -> Self {
-        self.layer.advertise_setting = self.parse("advertise", address);
-        self
+    /// See [`weft_gossip::NodeBuilder::advertise`].
+    pub fn advertise(self, address: impl Display) -> Self {
+        self.with(|common| common.advertise(address))
     }
 
-    /// Sets the secret of the cluster. All nodes with this secret whose [seeds](Self::seed) connect them form one cluster, in any
-    /// order and without a leader.
-    ///
-    /// A secret is 32 random bytes in hexadecimal digits or base64, as from `weft secret` or `openssl rand -hex 32`. To replace
-    /// it, restart each node with `OLD,NEW`, then with `NEW,OLD`, then with `NEW`.
-    pub fn secret(mut self, secret: impl Display) -> Self {
-        self.secret.secret = Some(SecretSetting(secret.to_string()));
-        self
+    /// See [`weft_gossip::NodeBuilder::secret`].
+    pub fn secret(self, secret: impl Display) -> Self {
+        self.with(|common| common.secret(secret))
     }
 
-    /// Adds `HOST:PORT`, at which the node looks for members for as long as it runs. A name stands for all its addresses, which may
-    /// be stale or include this node. The default port is 9338.
-    pub fn seed(mut self, seed: impl Display) -> Self {
-        let seed = self.parse("seed", seed);
-        self.layer.join.get_or_insert_default().extend(seed);
-        self
+    /// See [`weft_gossip::NodeBuilder::seed`].
+    pub fn seed(self, seed: impl Display) -> Self {
+        self.with(|common| common.seed(seed))
     }
 
-    /// Names a cluster with a [secret](Self::secret). Nodes with different names do not meet. The default is `default`.
-    pub fn cluster(mut self, name: impl Display) -> Self {
-        self.secret.cluster = self.parse("cluster", name);
-        self
+    /// See [`weft_gossip::NodeBuilder::cluster`]. It needs a secret.
+    pub fn cluster(self, name: impl Display) -> Self {
+        self.with(|common| common.cluster(name))
+    }
+
+    /// See [`weft_gossip::NodeBuilder::label`].
+    pub fn label(self, key: &str, value: &str) -> Self {
+        self.with(|common| common.label(key, value))
+    }
+
+    /// See [`weft_gossip::NodeBuilder::profile`].
+    pub fn profile(self, profile: &str) -> Self {
+        self.with(|common| common.profile(profile))
+    }
+
+    /// Sets how long the node retries its seeds with a token, or waits for an address of the host. The default is 30 s.
+    pub fn join_timeout(self, limit: Duration) -> Self {
+        self.with(|common| common.join_timeout(limit))
     }
 
     /// Joins through the member at `HOST:PORT`, with the [token](Node::token) of its cluster. Each call adds a seed. Without a seed or
     /// a secret, the node founds a cluster.
     pub fn join(mut self, seed: impl Display, token: impl Display) -> Self {
-        let seed = self.parse("join", seed);
-        self.layer.join.get_or_insert_default().extend(seed);
         self.layer.token = Some(SecretSetting(token.to_string()));
-        self
-    }
-
-    /// Sets how long the node retries its seeds, or waits for an address of the host. The default is 30 s.
-    pub fn join_timeout(mut self, limit: Duration) -> Self {
-        self.embedding.join_timeout = limit;
-        self
-    }
-
-    /// Adds a label, which the other members see.
-    pub fn label(mut self, key: &str, value: &str) -> Self {
-        let label = self.check("label", Label::new(key, value));
-        self.layer.label.get_or_insert_default().extend(label);
-        self
+        self.with(|common| common.seed_as("join", seed))
     }
 
     /// Stores the identity, the entries and the endpoints in a directory, so that the node returns with them. Without one, each start is
     /// a new member, which the cluster removes after its end.
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.layer.data_dir = Some(directory.into());
-        self.embedding.has_data_dir = true;
         self
     }
 
@@ -131,16 +122,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Selects the timing of the failure detection: `lan` (the default), `wan` or `local`.
-    pub fn profile(mut self, profile: &str) -> Self {
-        self.layer.profile = self.parse("profile", profile);
-        self
-    }
-
     /// Serves the HTTP API on a Unix socket, for `weft --socket PATH` and `curl`.
     pub fn control_socket(mut self, path: impl Into<PathBuf>) -> Self {
         self.layer.socket = Some(path.into());
-        self.embedding.has_socket = true;
         self
     }
 
@@ -148,7 +132,7 @@ impl NodeBuilder {
     /// runtime, and must not block.
     pub fn driver(mut self, name: &str, driver: Arc<dyn Driver>) -> Self {
         let name = name.to_owned();
-        self.embedding.drivers.push(Box::new(move |registry| {
+        self.drivers.push(Box::new(move |registry| {
             registry.register(&name, Origin::BuiltIn, driver.clone())
         }));
         self
@@ -157,7 +141,7 @@ impl NodeBuilder {
     /// Registers the allocator for the networks of the driver with this name. Without one, they get only the subnets that they request.
     pub fn allocator(mut self, name: &str, allocator: Arc<dyn NetworkAllocator>) -> Self {
         let name = name.to_owned();
-        self.embedding.drivers.push(Box::new(move |registry| {
+        self.drivers.push(Box::new(move |registry| {
             registry.register_allocator(&name, Origin::BuiltIn, allocator.clone())
         }));
         self
@@ -166,62 +150,81 @@ impl NodeBuilder {
     /// Registers a driver that assigns subnets and addresses instead of the leader.
     pub fn ipam_driver(mut self, name: &str, driver: Arc<dyn IpamDriver>) -> Self {
         let name = name.to_owned();
-        self.embedding.drivers.push(Box::new(move |registry| {
+        self.drivers.push(Box::new(move |registry| {
             registry.register_ipam(&name, Origin::BuiltIn, driver.clone())
         }));
         self
     }
 
     /// Starts the node, and waits until it is a member. With a secret, it also starts if no seed answers.
-    pub async fn start(mut self) -> Result<Node, Error> {
-        if let Some(error) = self.error {
-            return Err(error);
-        }
+    ///
+    /// # Errors
+    ///
+    /// As [`weft_gossip::NodeBuilder::start`], but it needs no secret. Also:
+    ///
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if the data directory is in use.
+    /// - [`WrongToken`](crate::ErrorKind::WrongToken) if the token or the data directory belongs to another cluster.
+    /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if a member has the name.
+    /// - [`Removed`](crate::ErrorKind::Removed) if the cluster has removed the node.
+    /// - [`TimedOut`](crate::ErrorKind::TimedOut) if no member admits it in time.
+    pub async fn start(self) -> Result<Node, Error> {
+        Ok(Node(self.start_daemon()?.await?))
+    }
+
+    fn start_daemon(self) -> Result<Call<weft_gossip::Node>, Error> {
+        let common = self.common.into_settings()?;
+        let has_data_dir = self.layer.data_dir.is_some();
+        let has_socket = self.layer.socket.is_some();
+        let layer = Layer {
+            name: common.name,
+            listen: common.listen.map(Listen),
+            advertise_setting: common.advertise.map(Into::into),
+            join: Some(common.seeds.into_iter().map(Seed::of).collect()),
+            label: Some(common.labels),
+            profile: common.profile,
+            ..self.layer
+        };
         let host = HostDefaults {
-            name: unique_name(&HostDefaults::here().name),
+            name: unique_name(&DaemonHost)?.to_string(),
             ..HostDefaults::default()
         };
-        let config = Config::resolve(self.layer, &host).map_err(Error::invalid)?;
-        self.embedding.secrets = self.secret.resolve(&config, false)?;
-        if !config.join.is_empty() && config.token.is_none() && self.embedding.secrets.is_none() {
+        let config = Config::resolve(layer, &host).map_err(Error::invalid)?;
+        let secret = SecretLayer {
+            secret: common.secret.map(SecretSetting),
+            cluster: common.cluster,
+            ..SecretLayer::default()
+        };
+        let embedding = Embedding {
+            has_data_dir,
+            has_socket,
+            join_timeout: common.join_timeout,
+            drivers: self.drivers,
+            secrets: secret.resolve(&config, false).map_err(of_daemon)?,
+            seeds: watch::Sender::default(),
+        };
+        if !config.join.is_empty() && config.token.is_none() && embedding.secrets.is_none() {
             return Err(Error::invalid("a seed needs the `secret` of its cluster"));
         }
-        let seeds = self.embedding.seeds.clone();
-        let (thread, runtime) = runtime::start(self.embedding, config).await?;
-        Ok(Node {
-            runtime,
-            thread,
-            seeds,
-        })
+        let seeds = embedding.seeds.clone();
+        let run: RunNode = Box::new(|state, stop| {
+            Box::pin(async move {
+                let ended = embedding.run(config, &state, &stop).await;
+                ended.map_err(|error| of_daemon(error).without_flags())
+            })
+        });
+        Ok(weft_gossip::Node::start_with(run, seeds, convert))
     }
 
-    fn parse<T: FromStr<Err: Display>>(&mut self, setting: &str, value: impl Display) -> Option<T> {
-        self.check(setting, value.to_string().parse())
-    }
-
-    fn check<T>(&mut self, setting: &str, parsed: Result<T, impl Display>) -> Option<T> {
-        if let Err(error) = &parsed {
-            self.error
-                .get_or_insert_with(|| Error::invalid(format_args!("{setting}: {error}")));
+    fn with(self, set: impl FnOnce(weft_gossip::NodeBuilder) -> weft_gossip::NodeBuilder) -> Self {
+        Self {
+            common: set(self.common),
+            ..self
         }
-        parsed.ok()
     }
 }
 
 impl fmt::Debug for NodeBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeBuilder")
-            .field("name", &self.layer.name)
-            .finish_non_exhaustive()
-    }
-}
-
-fn unique_name(host: &str) -> String {
-    let suffix = format!("-{:08x}", clock::seed() as u32);
-    let name = format!("{}{suffix}", host.split('.').next().unwrap_or_default());
-    if Name::new(&name).is_ok() {
-        name
-    } else {
-        format!("node{suffix}")
+        self.common.fmt(f)
     }
 }

@@ -6,27 +6,39 @@ use weft_api::http::LocalApi;
 use weft_controller::{
     ControllerError, CreateIpam, CreateNetwork, EndpointState, EndpointView, SubnetRequest,
 };
-use weft_core::model::{Name, NetworkRecord, NodeId, Prefix, TableName};
+use weft_core::model::{Name, NetworkRecord, NodeId, Prefix};
+use weft_gossip::extension::{Call, NodeRuntime, replicated};
 
 use crate::{
     Error, ErrorKind, Table,
-    runtime::{NodeRuntime, retry},
+    calls::{CallError, call},
 };
 
-/// Longer time limits are shortened to this.
-const WAIT_MAX: Duration = Duration::from_hours(24);
-
 /// A named group of tables and endpoints, which all nodes have. Clones are cheap.
+///
+/// ```no_run
+/// # async fn example(node: weft_node::Node) -> Result<(), weft_node::Error> {
+/// let network = node.network("app").await?;
+/// network.join("web").await?;
+/// network.table("ports")?.with_endpoint("web").put("web", "80").await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Network {
-    pub(crate) runtime: NodeRuntime,
-    pub(crate) name: NetworkName,
+    runtime: NodeRuntime,
+    name: NetworkName,
 }
 
-/// The name of a network with a record, or that of the built-in one.
-pub(crate) type NetworkName = Arc<str>;
+type NetworkName = Arc<str>;
 
 /// The definition of a network. The default is that of `weft network create`: the driver `overlay`, with a free subnet.
+///
+/// ```no_run
+/// # async fn example(node: weft_node::Node) -> Result<(), weft_node::Error> {
+/// let options = weft_node::NetworkOptions::default().subnet("10.7.0.0/24");
+/// let network = node.network_with("app", options).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Default, Debug)]
 #[must_use]
 pub struct NetworkOptions {
@@ -37,6 +49,14 @@ pub struct NetworkOptions {
 }
 
 /// A participant of a network, such as a container or one service of a program.
+///
+/// ```no_run
+/// # async fn example(node: weft_node::Node) -> Result<(), weft_node::Error> {
+/// for endpoint in node.network("app").await?.endpoints().await? {
+///     println!("{} has {:?}", endpoint.name, endpoint.addresses);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Endpoint {
@@ -108,14 +128,15 @@ impl Network {
         }
     }
 
-    pub(crate) async fn open(
+    pub(crate) fn open(
         runtime: &NodeRuntime,
         name: &str,
         options: Option<NetworkOptions>,
-    ) -> Result<Self, Error> {
+    ) -> Result<Call<Self>, Error> {
         let is_compared = options.is_some();
         let request = options.unwrap_or_default().into_request(Name::new(name)?)?;
-        let opened = runtime.call(async move |api| {
+        let shared = runtime.clone();
+        Ok(call(runtime, async move |api| {
             api.controller().context.require_allocator().await?;
             let record = find_or_create(&api, &request).await?;
             if is_compared && !request.is_fulfilled_by(&record) {
@@ -123,11 +144,10 @@ impl Network {
                     "network {} exists already with other drivers, options or subnets",
                     record.name
                 );
-                return Err(Error::new(ErrorKind::AlreadyExists, message));
+                return Err(Error::new(ErrorKind::AlreadyExists, message).into());
             }
-            Ok(record.name)
-        });
-        Ok(Self::new(runtime, opened.await?.as_str()))
+            Ok(Self::new(&shared, record.name.as_str()))
+        }))
     }
 
     /// Returns its name.
@@ -136,14 +156,65 @@ impl Network {
     }
 
     /// Returns a table. It need not be created: a table exists while it has entries.
+    ///
+    /// # Errors
+    ///
+    /// As [`Node::table`](crate::Node::table).
     pub fn table(&self, name: &str) -> Result<Table, Error> {
-        Ok(Table::new(self.clone(), TableName::new(name)?))
+        Table::new(&self.runtime, &self.name, name)
     }
 
     /// Joins an endpoint of this node, and creates it if necessary. The driver publishes its entries, and programs can
     /// [add their own](Table::with_endpoint).
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::NotFound`] if the network was removed.
+    /// - [`ErrorKind::Invalid`] for an invalid name.
+    /// - [`ErrorKind::Unavailable`] while the driver has not set up the network, or the node gets no address.
+    /// - The error of the driver. A new endpoint is then removed again.
     pub async fn join(&self, endpoint: &str) -> Result<Endpoint, Error> {
-        let name = Name::new(endpoint)?;
+        self.join_endpoint(Name::new(endpoint)?).await
+    }
+
+    /// Removes an endpoint of this node. Its entries vanish on all nodes, and its addresses are free again.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if it does not exist, and [`ErrorKind::NotOwner`] if it belongs to another node.
+    pub async fn leave(&self, endpoint: &str) -> Result<(), Error> {
+        self.remove_endpoint(endpoint.to_owned()).await
+    }
+
+    /// Lists the joined endpoints of all live nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if the network was removed, and [`ErrorKind::Unavailable`] if the node has not synced it within 8 s.
+    pub async fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
+        self.list_endpoints().await
+    }
+
+    /// Waits until all other live nodes, and at least `min_nodes`, have this node's writes in the network. Returns their number. Light
+    /// nodes have no networks, and do not count.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::TimedOut`] after `limit`. The writes still spread.
+    pub async fn replicated(&self, min_nodes: usize, limit: Duration) -> Result<usize, Error> {
+        replicated(&self.runtime, &self.name, min_nodes, limit).await
+    }
+
+    /// Removes the network with its tables from the cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Conflict`] while it has endpoints, and [`ErrorKind::Unavailable`] without a leader.
+    pub async fn remove(&self) -> Result<(), Error> {
+        self.remove_network().await
+    }
+
+    fn join_endpoint(&self, name: Name) -> Call<Endpoint> {
         self.call(async move |api, network| {
             // The task also completes or reverts the join if the caller stops waiting.
             #[expect(
@@ -151,70 +222,42 @@ impl Network {
                 reason = "it ends with the runtime of the node"
             )]
             let joined = tokio::spawn(create_and_join(api, network, name)).await;
-            Ok(Endpoint::of(
-                &joined.map_err(|error| Error::new(ErrorKind::Other, error))??,
-            ))
+            Ok(Endpoint::of(&joined??))
         })
-        .await
     }
 
-    /// Removes an endpoint of this node. Its entries vanish on all nodes, and its addresses are free again.
-    pub async fn leave(&self, endpoint: &str) -> Result<(), Error> {
-        let name = endpoint.to_owned();
+    fn remove_endpoint(&self, name: String) -> Call<()> {
         self.call(async move |api, network| {
             Ok(api.controller().endpoints.remove(&network, &name).await?)
         })
-        .await
     }
 
-    /// Lists the joined endpoints of all live nodes.
-    pub async fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
+    fn list_endpoints(&self) -> Call<Vec<Endpoint>> {
         self.call(async |api, network| {
             api.controller()
                 .context
                 .require_entries(Some(&network))
                 .await?;
             let all = api.controller().endpoints.list(Some(&network)).await?;
-            Ok(all
+            let joined = all
                 .iter()
-                .filter(|view| view.state == EndpointState::Joined)
-                .map(Endpoint::of)
-                .collect())
+                .filter(|view| view.state == EndpointState::Joined);
+            Ok(joined.map(Endpoint::of).collect())
         })
-        .await
     }
 
-    /// Waits until all other live nodes, and at least `min_nodes`, have this node's writes in the network. Returns their number.
-    /// After `limit`, it fails with [`ErrorKind::TimedOut`]; the writes still spread.
-    pub async fn replicated(&self, min_nodes: usize, limit: Duration) -> Result<usize, Error> {
-        self.call(async move |api, network| {
-            let (result, confirmed) = api.controller().tables.applied(&network, limit.min(WAIT_MAX), min_nodes).await?;
-            if result.applied && confirmed >= min_nodes {
-                return Ok(confirmed);
-            }
-            let needed = min_nodes.max(confirmed + result.lacking.len());
-            let message = format!("after {limit:?} only {confirmed} of {needed} other nodes have confirmed the writes of this node");
-            Err(Error::new(ErrorKind::TimedOut, message))
-        }).await
-    }
-
-    /// Removes the network with its tables from the cluster. It must have no endpoints.
-    pub async fn remove(&self) -> Result<(), Error> {
+    fn remove_network(&self) -> Call<()> {
         self.call(async |api, network| Ok(api.controller().networks.remove(&network).await?))
-            .await
     }
 
     /// Runs an operation with the name of this network.
-    pub(crate) async fn call<T, F>(
-        &self,
-        work: impl FnOnce(LocalApi, NetworkName) -> F + Send + 'static,
-    ) -> Result<T, Error>
+    fn call<T, F>(&self, work: impl FnOnce(LocalApi, NetworkName) -> F + Send + 'static) -> Call<T>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, Error>> + Send,
+        F: Future<Output = Result<T, CallError>> + Send + 'static,
     {
         let name = self.name.clone();
-        self.runtime.call(move |api| work(api, name)).await
+        call(&self.runtime, move |api| work(api, name))
     }
 }
 
@@ -250,13 +293,18 @@ async fn find_or_create(
             .filter(|found| found.name == request.name)
             .ok_or_else(|| ControllerError::NoSuchNetwork(request.name.to_string()))
     };
-    let is_missing = |error: &ControllerError| matches!(error, ControllerError::NoSuchNetwork(_));
     match find().await {
-        Err(error) if is_missing(&error) => {}
+        Err(ControllerError::NoSuchNetwork(_)) => {}
         found => return found,
     }
     match api.controller().networks.create(request.clone()).await {
-        Ok(_) | Err(ControllerError::NetworkExists(_)) => retry(find, is_missing).await,
+        Ok(_) | Err(ControllerError::NetworkExists(_)) => {
+            api.controller()
+                .context
+                .until_network_arrives(&request.name)
+                .await?;
+            find().await
+        }
         Err(error) => Err(error),
     }
 }

@@ -1,269 +1,276 @@
 //! A running node.
 
-use std::{fmt, net::SocketAddr};
+use std::{fmt, net::SocketAddr, ops::Deref};
 
-use tokio::sync::watch;
-use weft_api::http::LocalApi;
-use weft_controller::ControllerError;
-use weft_core::model::{Label, LabelChange, NetworkId, NodeId};
-use weft_daemon::config::Seed;
+use weft_gossip::extension::Call;
 
 use crate::{
-    Error, ErrorKind, Member, Network, NetworkOptions, NodeBuilder, Table, Watch, members,
-    runtime::{NodeRuntime, NodeThread},
+    Error, Member, Network, NetworkOptions, NodeBuilder, NodeId, Table, Watch, calls::call,
 };
 
-/// A member of a cluster that runs in this process.
+/// A member of a cluster that runs in this process. Code for the light [`weft_gossip::Node`] accepts a reference to it.
 ///
 /// Dropping it has the effect of [`Self::stop`], but blocks the thread meanwhile. Its networks, tables and watches do not keep it running.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), weft_node::Error> {
+/// use weft_node::Node;
+///
+/// let first = Node::builder().listen("127.0.0.1:0").start().await?;
+/// let joining = Node::builder().join(first.address(), first.token().await?);
+/// let second = joining.listen("127.0.0.1:0").start().await?;
+/// second.network("app").await?.table("workers")?.put("second", "idle").await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a node stops when it is dropped"]
-pub struct Node {
-    pub(crate) runtime: NodeRuntime,
-    pub(crate) thread: NodeThread,
-    pub(crate) seeds: watch::Sender<Vec<Seed>>,
-}
+pub struct Node(pub(crate) weft_gossip::Node);
 
+// The methods of the light node are repeated, so that paths such as `Node::id` work.
 impl Node {
     /// Returns the default settings.
     pub fn builder() -> NodeBuilder {
         NodeBuilder::new()
     }
 
-    /// Returns its id. Without a data directory, that changes if the node joins again after a long partition.
+    /// See [`weft_gossip::Node::id`].
     pub fn id(&self) -> NodeId {
-        self.runtime.state().node
+        self.0.id()
     }
 
-    /// Returns its name.
+    /// See [`weft_gossip::Node::name`].
     pub fn name(&self) -> String {
-        self.runtime.state().name.to_string()
+        self.0.name()
     }
 
-    /// Returns the address at which other nodes reach it.
+    /// See [`weft_gossip::Node::address`].
     pub fn address(&self) -> SocketAddr {
-        self.runtime.state().address
+        self.0.address()
     }
 
-    /// Returns a table of the built-in network `_cluster`, which needs no leader. A table exists while it has entries.
-    pub fn table(&self, name: &str) -> Result<Table, Error> {
-        Network::new(&self.runtime, NetworkId::BUILT_IN_NAME).table(name)
-    }
-
-    /// Replaces the [seeds](NodeBuilder::seed), for a program with a discovery of its own. Members stay members.
+    /// See [`weft_gossip::Node::table`]. It needs no leader.
     ///
-    /// If the node has started without seeds, call this before its first read, which then waits for them.
+    /// # Errors
+    ///
+    /// As there.
+    pub fn table(&self, name: &str) -> Result<Table, Error> {
+        self.0.table(name)
+    }
+
+    /// See [`weft_gossip::Node::set_seeds`].
+    ///
+    /// # Errors
+    ///
+    /// As there.
     pub async fn set_seeds(
         &self,
         seeds: impl IntoIterator<Item = impl fmt::Display>,
     ) -> Result<(), Error> {
-        let parsed = seeds
-            .into_iter()
-            .map(|seed| seed.to_string().parse::<Seed>());
-        let mut seeds = parsed
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(Error::invalid)?;
-        // Another order of the same seeds causes no requests.
-        seeds.sort_by(|one, other| (&one.host, one.port).cmp(&(&other.host, other.port)));
-        let runtime = self.runtime.clone();
-        let known = self.seeds.clone();
-        self.runtime
-            .call(async move |_| {
-                match runtime.state().search {
-                    Some(search) => search
-                        .set_seeds(seeds)
-                        .await
-                        .map_err(ControllerError::from)?,
-                    None => drop(known.send_replace(seeds)),
-                }
-                Ok(())
-            })
-            .await
+        self.0.set_seeds(seeds).await
     }
 
-    /// Waits until each address of the seeds belongs to a member or has refused the connection, and this node has the entries of
-    /// these members. A name without addresses counts as refused.
+    /// See [`weft_gossip::Node::settled`]. In a cluster with tokens, it only waits for the entries.
     ///
-    /// After about 6 s, it fails with [`ErrorKind::TimedOut`], and names the silent addresses: members there may have entries that
-    /// this node lacks. In a cluster with tokens, it only waits for the entries.
+    /// # Errors
+    ///
+    /// As there.
     pub async fn settled(&self) -> Result<(), Error> {
-        let runtime = self.runtime.clone();
-        self.runtime
-            .call(async move |api| {
-                if let Some(search) = runtime.state().search {
-                    let silent = search.silent_seeds().await.map_err(ControllerError::from)?;
-                    if !silent.is_empty() {
-                        return Err(Error::new(
-                            ErrorKind::TimedOut,
-                            format_args!("these seeds do not answer: {}", silent.join(", ")),
-                        ));
-                    }
-                }
-                Ok(api
-                    .controller()
-                    .tables
-                    .list(NetworkId::BUILT_IN_NAME)
-                    .await
-                    .map(drop)?)
-            })
-            .await
+        self.0.settled().await
     }
 
-    /// Returns the token with which other nodes [join](NodeBuilder::join). A cluster with a secret has none.
-    pub async fn token(&self) -> Result<String, Error> {
-        self.runtime
-            .call(async |api| {
-                let token = api.controller().trust.joins.token(false);
-                Ok(token.await?.to_string())
-            })
-            .await
-    }
-
-    /// Lists the members that are alive or down, including this node.
+    /// See [`weft_gossip::Node::members`].
+    ///
+    /// # Errors
+    ///
+    /// As there.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
-        self.runtime.call(members::list).await
+        self.0.members().await
     }
 
-    /// Watches the members: it yields each of them, and again whenever its state, its address or its labels change.
+    /// See [`weft_gossip::Node::watch_members`].
     pub fn watch_members(&self) -> Watch<Member> {
-        Watch::start(&self.runtime, members::follow)
+        self.0.watch_members()
     }
 
-    /// Sets a label of this node.
+    /// See [`weft_gossip::Node::set_label`].
+    ///
+    /// # Errors
+    ///
+    /// As there.
     pub async fn set_label(&self, key: &str, value: &str) -> Result<(), Error> {
-        self.change_label(LabelChange::Set(
-            Label::new(key, value).map_err(Error::invalid)?,
-        ))
-        .await
+        self.0.set_label(key, value).await
     }
 
-    /// Removes a label of this node.
+    /// See [`weft_gossip::Node::remove_label`].
+    ///
+    /// # Errors
+    ///
+    /// As there.
     pub async fn remove_label(&self, key: &str) -> Result<(), Error> {
-        self.change_label(LabelChange::Remove(key.to_owned())).await
+        self.0.remove_label(key).await
     }
 
-    async fn change_label(&self, change: LabelChange) -> Result<(), Error> {
-        self.runtime
-            .call(async |api| {
-                Ok(api
-                    .controller()
-                    .members
-                    .change_labels(vec![change])
-                    .await
-                    .map(drop)?)
-            })
-            .await
+    /// See [`weft_gossip::Node::problems`]. It has the verdict of `weft status --check`.
+    ///
+    /// It asks the leader, if the cluster has one, so it can take some seconds while that does not answer.
+    ///
+    /// # Errors
+    ///
+    /// As there.
+    pub async fn problems(&self) -> Result<Vec<String>, Error> {
+        self.0.problems().await
+    }
+
+    /// See [`weft_gossip::Node::metrics`].
+    ///
+    /// # Errors
+    ///
+    /// As there.
+    pub async fn metrics(&self) -> Result<String, Error> {
+        self.0.metrics().await
+    }
+
+    /// Returns the token with which other nodes [join](NodeBuilder::join).
+    ///
+    /// # Errors
+    ///
+    /// [`NoAllocator`](crate::ErrorKind::NoAllocator) in a cluster with a secret, and [`Unavailable`](crate::ErrorKind::Unavailable)
+    /// without a leader.
+    pub async fn token(&self) -> Result<String, Error> {
+        self.request_token().await
     }
 
     /// Starts the allocator in a cluster with a secret, which then has networks and addresses. Call it on one node with a data
     /// directory. If the cluster has an allocator, it only waits for the leader.
     ///
-    /// It fails with [`ErrorKind::Unavailable`] while a seed or a member with a data directory does not answer. That node may have
-    /// an allocator, and the nodes of two allocators stay apart.
+    /// # Errors
+    ///
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) while a seed or a member with a data directory does not answer. That node may
+    /// have an allocator, and the nodes of two allocators stay apart. [`Invalid`](crate::ErrorKind::Invalid) without a data directory.
     pub async fn start_allocator(&self) -> Result<(), Error> {
-        let started = self
-            .runtime
-            .call(async |api| Ok(api.start_allocator(false).await?));
-        started.await.map_err(Error::without_flags)
+        self.request_allocator(false)
+            .await
+            .map_err(Error::without_flags)
     }
 
     /// As [`Self::start_allocator`], also if seeds or members do not answer.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](crate::ErrorKind::Invalid) without a data directory.
     pub async fn force_start_allocator(&self) -> Result<(), Error> {
-        self.runtime
-            .call(async |api| Ok(api.start_allocator(true).await?))
-            .await
+        self.request_allocator(true).await
     }
 
-    /// Returns a network, and creates it if the cluster has none with this name. Only its creation needs a leader. In a
-    /// cluster with a secret, it fails with [`ErrorKind::NoAllocator`] until the allocator [is started](Self::start_allocator).
+    /// Returns a network, and creates it if the cluster has none with this name. Only its creation needs a leader.
+    ///
+    /// # Errors
+    ///
+    /// - [`NoAllocator`](crate::ErrorKind::NoAllocator) in a cluster with a secret, until the allocator [is started](Self::start_allocator).
+    /// - [`Invalid`](crate::ErrorKind::Invalid) for an invalid name.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) without a leader or a free subnet, and before the node has synced.
     pub async fn network(&self, name: &str) -> Result<Network, Error> {
-        Network::open(&self.runtime, name, None).await
+        Network::open(self.0.runtime(), name, None)?.await
     }
 
-    /// As [`Self::network`], with these options. Fails with [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the network exists
-    /// with others.
+    /// As [`Self::network`], with these options.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::network`], and [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the network exists with other options.
     pub async fn network_with(
         &self,
         name: &str,
         options: NetworkOptions,
     ) -> Result<Network, Error> {
-        Network::open(&self.runtime, name, Some(options)).await
+        Network::open(self.0.runtime(), name, Some(options))?.await
     }
 
     /// Lists the networks of the cluster.
-    pub async fn networks(&self) -> Result<Vec<Network>, Error> {
-        let records = self.runtime.call(async |api| {
-            let context = &api.controller().context;
-            context.require_network_list().await?;
-            Ok(context.network_list().await?)
-        });
-        Ok(records
-            .await?
-            .into_iter()
-            .map(|record| Network::new(&self.runtime, record.name.as_str()))
-            .collect())
-    }
-
-    /// Returns why this node cannot do its job, as `weft status --check` does. The list is empty for a healthy node.
     ///
-    /// It asks the leader, if the cluster has one, so it can take some seconds while that does not answer.
-    pub async fn problems(&self) -> Result<Vec<String>, Error> {
-        self.runtime
-            .call(async |api| {
-                let obstacles = api.obstacles().await?.into_iter();
-                Ok(obstacles
-                    .map(|obstacle| Error::from(obstacle).without_flags().to_string())
-                    .collect())
-            })
-            .await
-    }
-
-    /// Returns its metrics in the text format of Prometheus.
-    pub async fn metrics(&self) -> Result<String, Error> {
-        self.runtime
-            .call(async |api| Ok(api.metrics().await?))
-            .await
+    /// # Errors
+    ///
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) if the node has not received the list within 8 s.
+    pub async fn networks(&self) -> Result<Vec<Network>, Error> {
+        self.list_networks().await
     }
 
     /// Stops the node, and releases its threads, its port and its data directory. With a data directory it remains a member, which is
     /// down until its next start. Without one it leaves the cluster.
     ///
-    /// If the node had ended by itself, this returns the cause.
+    /// # Errors
+    ///
+    /// As [`Self::stopped`].
     pub async fn stop(&self) -> Result<(), Error> {
-        self.thread.request_stop();
-        self.stopped().await
+        self.0.stop().await
     }
 
-    /// Leaves the cluster for good, deletes the node's data, and stops. If no leader can confirm that, a node with a data directory
-    /// returns an error and keeps running.
+    /// Leaves the cluster for good, deletes the node's data, and stops.
+    ///
+    /// # Errors
+    ///
+    /// If the node has a data directory and no leader can confirm the leave. It then keeps running.
     pub async fn leave(&self) -> Result<(), Error> {
         if self.id().is_ephemeral() {
             return self.stop().await;
         }
-        self.runtime
-            .call(leave)
+        let is_only_member = self.members().await?.len() == 1;
+        self.request_leave(is_only_member)
             .await
             .map_err(Error::without_flags)?;
         self.stopped().await
     }
 
-    /// Waits until the node has ended. The error is the cause, such as its removal from the cluster.
+    /// Waits until the node has ended.
+    ///
+    /// # Errors
+    ///
+    /// The cause, if the node has ended by itself, such as [`Removed`](crate::ErrorKind::Removed).
     pub async fn stopped(&self) -> Result<(), Error> {
-        let result = self.runtime.until_ended().await;
-        self.thread.join();
-        result
+        self.0.stopped().await
+    }
+
+    fn request_token(&self) -> Call<String> {
+        call(self.0.runtime(), async |api| {
+            let token = api.controller().trust.joins.token(false);
+            Ok(token.await?.to_string())
+        })
+    }
+
+    fn request_allocator(&self, force: bool) -> Call<()> {
+        call(self.0.runtime(), async move |api| {
+            Ok(api.start_allocator(force).await?)
+        })
+    }
+
+    fn request_leave(&self, force: bool) -> Call<()> {
+        call(self.0.runtime(), async move |api| {
+            Ok(api.leave(force).await?)
+        })
+    }
+
+    fn list_networks(&self) -> Call<Vec<Network>> {
+        let runtime = self.0.runtime().clone();
+        call(self.0.runtime(), async move |api| {
+            let context = &api.controller().context;
+            context.require_network_list().await?;
+            let records = context.network_list().await?.into_iter();
+            Ok(records
+                .map(|record| Network::new(&runtime, record.name.as_str()))
+                .collect())
+        })
     }
 }
 
-async fn leave(api: LocalApi) -> Result<(), Error> {
-    let is_only_member = members::list(api.clone()).await?.len() == 1;
-    Ok(api.leave(is_only_member).await?)
+impl Deref for Node {
+    type Target = weft_gossip::Node;
+
+    fn deref(&self) -> &weft_gossip::Node {
+        &self.0
+    }
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node")
-            .field("name", &self.name())
-            .field("address", &self.address())
-            .finish_non_exhaustive()
+        self.0.fmt(f)
     }
 }

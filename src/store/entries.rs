@@ -8,15 +8,16 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use bincode::{Decode, Encode};
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 
 use super::{
     StorageFault, Store, StoreError,
     write_times::{ENTRY_TIMES, WriteTimes},
 };
+pub use weft_core::tables::{EntryLifetime, EntryWrite, StoredValue};
+
 use crate::core::{
-    model::{Boot, EndpointId, Hlc, Key, NetworkId, TableEntry, TableName, UnixMillis, Value},
+    model::{Boot, EndpointId, Hlc, Key, NetworkId, TableEntry, TableName, Value},
     wire::codec,
 };
 
@@ -36,34 +37,6 @@ const BY_ENDPOINT: TableDefinition<'_, (u128, Raw), ()> =
 /// The last start that has maintained these two tables.
 pub(super) const TEMPORARY_AS_OF: TableDefinition<'_, (), u32> =
     TableDefinition::new("weft_temporary_as_of");
-
-/// What ends an entry, apart from its deletion.
-#[doc(hidden)]
-#[derive(Clone, Default, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct EntryLifetime {
-    /// The leave of this endpoint.
-    pub endpoint: Option<EndpointId>,
-    /// From the last write to the expiry.
-    pub period: Option<Range<UnixMillis>>,
-}
-
-/// The content of an entry.
-#[doc(hidden)]
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct StoredValue {
-    pub value: Value,
-    pub written: Hlc,
-    pub lifetime: EntryLifetime,
-}
-
-/// The new content of a key; `None` removes it.
-#[doc(hidden)]
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EntryWrite {
-    pub table: TableName,
-    pub key: Key,
-    pub content: Option<StoredValue>,
-}
 
 impl Store {
     /// Returns the permanent entries that users have written.
@@ -397,6 +370,7 @@ fn with_time(
 #[cfg(test)]
 mod tests {
     use redb::ReadableTableMetadata;
+    use weft_core::model::UnixMillis;
 
     use super::*;
 

@@ -25,6 +25,12 @@ use crate::{
 const RETURNING_OWNERS: &str = "\
     [[fault]]\ntype = 'kill'\nnodes = [3, 4, 5]\nfor = '10s'\n\
     [[fault]]\ntype = 'partition'\nnodes = 5\noverlap-after = '9s'\nfor = '5s'";
+/// Nodes 1 to 3 are daemons. Both kinds fail, are on each side of a partition, and start again.
+const LIGHT_BESIDE_DAEMONS: &str = "\
+    [[fault]]\ntype = 'kill'\nnodes = [3, 4, 5]\nfor = '6s'\n\
+    [[fault]]\ntype = 'partition'\nnodes = [1, 6, 7, 8]\nfor = '8s'\n\
+    [[fault]]\ntype = 'restart'\nnodes = [2, 9]\nfor = '1s'\n\
+    [[fault]]\ntype = 'pause'\nnodes = 10\noverlap-after = '0s'\nfor = '6s'";
 /// Node 3 starts while nearly all its packets are lost.
 const LOSSY_START: &str = "\
     [[fault]]\ntype = 'kill'\nnodes = 3\nfor = '2s'\n\
@@ -68,6 +74,39 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
     assert!(report["abandoned_requests"].as_u64() > Some(10));
     assert!(!list(&report["latency"]).is_empty());
     assert_eq!(fs::read_dir(&place)?.count(), 0);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn seven_light_nodes_and_three_daemons_stay_correct_together() -> anyhow::Result<()> {
+    let place = with_scenario(LIGHT_BESIDE_DAEMONS)?;
+
+    let ran = run(chaos(
+        &place,
+        "--nodes 10 --light 7 --seed 1 --scenario s.toml",
+    ))
+    .await?;
+
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    assert_eq!(report["violations"], Value::Array(Vec::new()));
+    assert!(report["rounds"] == 3 && report["light_nodes"] == 7 && report["has_allocator"] == true);
+    assert_eq!(report["policy_skipped"], Value::Null);
+    assert!(report["calls"]["create endpoint"]["ok"].as_u64() > Some(10));
+    for cases in [
+        "reads_after_start",
+        "conflicts",
+        "moved_watches",
+        "demands",
+        "expiring_entries",
+        "endpoint_entries",
+    ] {
+        assert!(
+            report["judged"][cases].as_u64() > Some(0),
+            "{cases}: {}",
+            report["judged"]
+        );
+    }
     Ok(())
 }
 

@@ -98,7 +98,7 @@ pub(super) async fn watch(
     let state = (
         api.controller.watch_cluster(),
         api.stop.clone(),
-        slot(&api)?,
+        slot(&api.watchers)?,
     );
     let events = stream::unfold(state, move |(mut changes, stop, slot)| async move {
         let event = loop {

@@ -1,5 +1,6 @@
 //! Converts errors of the controller to errors of the control API.
 
+use weft_agent::AgentError;
 use weft_controller::{ControllerError, ServiceError};
 use weft_core::{allocator::AllocatorError, ipam::PoolError, model::NodeId};
 use weft_dataplane::DataplaneError;
@@ -9,8 +10,15 @@ use super::error::{Code, Failure};
 
 impl From<ControllerError> for Failure {
     fn from(error: ControllerError) -> Self {
-        let code = code(&error);
-        let owner = owner(&error);
+        Self::of(&error)
+    }
+}
+
+impl Failure {
+    #[doc(hidden)]
+    pub fn of(error: &ControllerError) -> Self {
+        let code = code(error);
+        let owner = owner(error);
         if code == Code::Failed || matches!(error, ControllerError::Store(_)) {
             tracing::error!(%error, "a request failed");
         }
@@ -18,6 +26,13 @@ impl From<ControllerError> for Failure {
             owner,
             ..Self::new(code, error.to_string())
         }
+    }
+}
+
+#[doc(hidden)]
+impl From<AgentError> for Failure {
+    fn from(error: AgentError) -> Self {
+        ControllerError::from(error).into()
     }
 }
 

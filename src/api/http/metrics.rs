@@ -7,26 +7,19 @@ use std::collections::BTreeMap;
 
 use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use weft_agent::metrics::counters::{self, CounterSample};
 use weft_core::{
     model::{Name, driver_name},
     policy::DenialCounts,
 };
 
 use super::{
-    counters::{self, CounterSample},
     encryption,
     ipam::{self, Pool},
     metric_help,
     paths::{self, MemberPath},
     types::Status,
 };
-
-/// Counters of release 0.1.0, and their names with the unit at the end. Both are exported.
-const RENAMED: [(&str, &str); 3] = [
-    ("datagram_bytes_sent_total", "datagram_sent_bytes_total"),
-    ("stream_bytes_sent_total", "stream_sent_bytes_total"),
-    ("stream_bytes_received_total", "stream_received_bytes_total"),
-];
 
 /// Returns the response to a scrape.
 pub(super) fn render(
@@ -110,15 +103,7 @@ fn record(status: &Status) {
     gauge!("weft_networks_sync", "state" => "synced").set(status.sync.synced as f64);
     gauge!("weft_networks_sync", "state" => "degraded").set(status.sync.degraded as f64);
     gauge!("weft_endpoints").set(status.endpoints as f64);
-    let mut counts = status.counters.clone();
-    for zero in counters::initial(status.node) {
-        counts.entry(zero.key()).or_insert(zero.value);
-    }
-    for (former, name) in RENAMED {
-        let value = counts.get(former).copied().unwrap_or_default();
-        counts.insert(name.to_owned(), value);
-    }
-    for (key, value) in &counts {
+    for (key, value) in &counters::for_export(status.counters.clone(), status.node) {
         let (name, reason) = CounterSample::split(key);
         let labels: Vec<Label> = reason
             .map(|reason| Label::new(CounterSample::label(name), reason.to_owned()))

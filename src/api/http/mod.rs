@@ -21,6 +21,7 @@ pub(super) mod extract;
 mod health;
 mod integers;
 pub mod ipam;
+mod light;
 mod lingering;
 mod local;
 pub mod members;
@@ -32,7 +33,6 @@ pub mod paths;
 pub mod policy;
 pub mod pools;
 mod progress;
-mod propagation_metric;
 mod responses;
 mod route_help;
 mod route_table;
@@ -53,6 +53,8 @@ pub use blob::Base64Error;
 pub use error::Exit;
 #[doc(hidden)]
 pub use extract::with_fallbacks;
+#[doc(hidden)]
+pub use light::light_routes;
 #[doc(hidden)]
 pub use local::LocalApi;
 pub use routes::{metrics_routes, routes};

@@ -16,15 +16,20 @@ use super::{
 };
 
 /// Routes below `/v1`.
-#[derive(Default)]
-pub(super) struct Routes(Vec<(Operation, MethodRouter<Api>)>);
+pub(super) struct Routes<S = Api>(Vec<(Operation, MethodRouter<S>)>);
+
+impl<S> Default for Routes<S> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
 
 macro_rules! methods {
     ($($method:ident),*) => {$(
         /// Adds a route. The summary in snake case is its id, and a function name in generated clients, so it must not change.
         pub(super) fn $method<H, T, A>(mut self, path: &str, handler: H, summary: &'static str) -> Self
         where
-            H: Handler<T, Api> + HandlerSignature<A>,
+            H: Handler<T, S> + HandlerSignature<A>,
             T: 'static,
         {
             let operation = Operation {
@@ -40,7 +45,7 @@ macro_rules! methods {
     )*};
 }
 
-impl Routes {
+impl<S: Clone + Send + Sync + 'static> Routes<S> {
     methods!(get, post, put, patch, delete);
 
     pub(super) fn merge(mut self, other: Self) -> Self {
@@ -48,7 +53,7 @@ impl Routes {
         self
     }
 
-    pub(super) fn into_router(self) -> Router<Api> {
+    pub(super) fn into_router(self) -> Router<S> {
         let routes = self.0.into_iter();
         routes.fold(Router::new(), |router, (operation, handler)| {
             let names = Arc::new(LazyLock::new(operation.parameters));

@@ -38,7 +38,7 @@ use super::{
 };
 
 /// Maximum number of concurrent watches.
-const WATCHERS_MAX: usize = 256;
+pub(super) const WATCHERS_MAX: usize = 256;
 /// Maximum waiting time of requests that wait for other nodes.
 const WAIT_MAX: Duration = Duration::from_mins(10);
 
@@ -49,7 +49,7 @@ pub(super) struct Api {
     pub(super) controller: Arc<Controller>,
     tls: Tls,
     dns: Option<SocketAddr>,
-    watchers: Arc<Semaphore>,
+    pub(super) watchers: Arc<Semaphore>,
     pub(super) stop: CancellationToken,
 }
 
@@ -308,20 +308,23 @@ async fn watch_members(
     headers: HeaderMap,
     QueryString(query): QueryString<ExtendedMemberQuery>,
 ) -> Result<Events<ExtendedMemberEvent>, Failure> {
-    let slot = slot(&api)?;
+    let slot = slot(&api.watchers)?;
     let from = last_seen(&headers).or(query.from);
     let mut watch = api.controller.members.watch(from);
     if query.labels {
         watch.request_labels();
     }
     let synced = first_synced(from, query.eventsource);
-    let events = transitions::events(watch, synced, slot, api.stop);
+    let changes = futures_util::stream::unfold(watch, async |mut watch| {
+        Some((watch.next_with_labels().await.ok()?, watch))
+    });
+    let events = transitions::events(Box::pin(changes), synced, slot, api.stop);
     Ok(Events::new(events))
 }
 
 /// Reserves one of the watches until the permit is dropped.
-pub(super) fn slot(api: &Api) -> Result<OwnedSemaphorePermit, Failure> {
-    let slot = Arc::clone(&api.watchers).try_acquire_owned();
+pub(super) fn slot(watchers: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Failure> {
+    let slot = Arc::clone(watchers).try_acquire_owned();
     slot.map_err(|_none_left| {
         let message = format!("{WATCHERS_MAX} watches are running already: end one first");
         Failure::new(Code::Busy, message)
@@ -427,7 +430,7 @@ pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failur
     );
     let delays = api.controller.context.propagation_delays().await?;
     Ok(Exposition(
-        text + &super::propagation_metric::render(&delays),
+        text + &weft_agent::metrics::propagation::render(&delays),
     ))
 }
 

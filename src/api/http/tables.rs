@@ -1,11 +1,18 @@
 //! Routes for table entries: reads, writes, watches, and the wait for their replication.
 
-use std::{num::NonZeroUsize, time::Duration};
+use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
-use axum::{Json, extract::State, http::HeaderMap, response::NoContent};
+use axum::{
+    Json,
+    extract::{FromRef, State},
+    http::HeaderMap,
+    response::NoContent,
+};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_controller::{KeyRange, PutOptions};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use weft_agent::tables::{KeyRange, PutOptions, Tables};
 use weft_core::model::{Key, TableName, Value};
 
 use super::{
@@ -96,7 +103,29 @@ struct AppliedQuery {
     min_nodes: usize,
 }
 
-pub(super) fn routes() -> Routes {
+/// What these routes need of a node.
+#[derive(Clone)]
+pub(super) struct TablesApi {
+    pub(super) tables: Tables,
+    pub(super) watchers: Arc<Semaphore>,
+    pub(super) stop: CancellationToken,
+}
+
+impl FromRef<Api> for TablesApi {
+    fn from_ref(api: &Api) -> Self {
+        Self {
+            tables: api.controller.tables.shared().clone(),
+            watchers: api.watchers.clone(),
+            stop: api.stop.clone(),
+        }
+    }
+}
+
+pub(super) fn routes<S>() -> Routes<S>
+where
+    S: Clone + Send + Sync + 'static,
+    TablesApi: FromRef<S>,
+{
     Routes::default()
         .get("/watch", watch, "Watch entries")
         .post("/networks/{network}/applied", applied, "Wait until applied")
@@ -113,15 +142,14 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn watch(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     headers: HeaderMap,
     QueryString(query): QueryString<ExtendedWatchQuery>,
 ) -> Result<Events<WatchEvent>, Failure> {
-    let slot = slot(&api)?;
+    let slot = slot(&api.watchers)?;
     let prefix = bytes(query.prefix.as_deref().unwrap_or_default(), query.encoding)?;
     let from = last_seen(&headers).or(query.from);
     let watcher = api
-        .controller
         .tables
         .watch(&query.network, query.table, prefix.0.to_vec(), from)
         .await?;
@@ -131,13 +159,13 @@ async fn watch(
 }
 
 async fn applied(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams(network): PathParams<String>,
     QueryString(query): QueryString<AppliedQuery>,
 ) -> JsonResult<AppliedOn> {
     let AppliedQuery { wait_ms, min_nodes } = query;
     let limit = limit(WaitQuery { wait_ms })?.unwrap_or(WAIT_DEFAULT);
-    let tables = &api.controller.tables;
+    let tables = &api.tables;
     let (applied, confirmed) = tables.applied(&network, limit, min_nodes).await?;
     if confirmed < min_nodes && !weft_dataplane::defects::is_active("ignore-min-nodes") {
         let message = format!(
@@ -150,14 +178,14 @@ async fn applied(
 }
 
 async fn tables(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams(network): PathParams<String>,
 ) -> JsonResult<Vec<Table>> {
-    Ok(Json(api.controller.tables.list(&network).await?))
+    Ok(Json(api.tables.list(&network).await?))
 }
 
 async fn entries(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<ListQuery>,
 ) -> Result<LargeJson<Vec<Entry>>, Failure> {
@@ -167,29 +195,21 @@ async fn entries(
         after: (!after.is_empty()).then(|| Key::new(after)).transpose()?,
         limit: query.limit.map(NonZeroUsize::get),
     };
-    let entries = api
-        .controller
-        .tables
-        .entries_in(&network, table, range)
-        .await?;
+    let entries = api.tables.entries(&network, table, range).await?;
     LargeJson::encode(|| entries.into_iter().map(views::entry).collect()).await
 }
 
 async fn entry_get(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<KeyQuery>,
 ) -> JsonResult<Entry> {
-    let entry = api
-        .controller
-        .tables
-        .get(&network, table, key(&query)?)
-        .await?;
+    let entry = api.tables.get(&network, table, key(&query)?).await?;
     Ok(Json(views::entry(entry)))
 }
 
 async fn entry_put(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<PutQuery>,
     Body(requested): Body<PutBody>,
@@ -213,7 +233,7 @@ async fn entry_put(
 }
 
 async fn entries_put(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams((network, table)): PathParams<(String, TableName)>,
     Body(requested): Body<PutEntries>,
 ) -> Result<NoContent, Failure> {
@@ -226,20 +246,19 @@ async fn entries_put(
         ttl: requested.ttl_ms.map(Duration::from_millis),
         endpoint: requested.endpoint,
     };
-    api.controller
-        .tables
+    api.tables
         .put_all(&network, table, entries, options)
         .await?;
     Ok(NoContent)
 }
 
 async fn entry_remove(
-    State(api): State<Api>,
+    State(api): State<TablesApi>,
     PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<KeyQuery>,
 ) -> Result<NoContent, Failure> {
     let key = key(&query)?;
-    api.controller.tables.remove(&network, table, key).await?;
+    api.tables.remove(&network, table, key).await?;
     Ok(NoContent)
 }
 

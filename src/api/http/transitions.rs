@@ -3,12 +3,16 @@
 use std::{convert::Infallible, net::SocketAddr, vec};
 
 use axum::response::sse::Event;
-use futures_util::{Stream, stream};
+use futures_util::{
+    Stream, StreamExt,
+    stream::{self, BoxStream},
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
-use weft_controller::{MemberWatch, MemberWatchEvent, NamedTransition, StateOrLabels};
+use weft_agent::members::StateOrLabels;
+use weft_controller::{MemberWatchEvent, NamedTransition};
 use weft_core::{
     membership::{TransitionCause, TransitionKind},
     model::{Name, NodeId},
@@ -235,7 +239,7 @@ fn event_cause(why: TransitionCause) -> MemberEventCause {
 }
 
 struct MemberWatchState {
-    watch: MemberWatch,
+    changes: BoxStream<'static, StateOrLabels>,
     pending: vec::IntoIter<Member>,
     synced: Option<u64>,
     stop: CancellationToken,
@@ -245,13 +249,13 @@ struct MemberWatchState {
 
 /// Returns the events of a watch, until the daemon stops.
 pub(super) fn events(
-    watch: MemberWatch,
+    changes: BoxStream<'static, StateOrLabels>,
     first_synced: Option<u64>,
     slot: OwnedSemaphorePermit,
     stop: CancellationToken,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let following = MemberWatchState {
-        watch,
+        changes,
         pending: Vec::new().into_iter(),
         synced: first_synced,
         stop,
@@ -273,7 +277,7 @@ impl MemberWatchState {
                 break MemberEvent::Synced { revision };
             }
             let update = tokio::select! {
-                update = self.watch.next_with_labels() => update.ok()?,
+                update = self.changes.next() => update?,
                 () = self.stop.cancelled() => return None,
             };
             let update = match update {

@@ -17,6 +17,7 @@ Examples:
   weft chaos --seed 7 --duration 60m            repeatable, for an hour
   weft chaos --scenario leader --report chaos.html
   weft chaos --secret                           equal nodes without a leader
+  weft chaos --nodes 10 --light 7               seven programs with the library, and three daemons
   sudo weft chaos --nat 3,4,5                   three of the five nodes are behind NAT
   sudo weft chaos --compose                     in the cluster of `weft compose up`
   weft chaos --scenario loss -- weft bench convergence     run a command during the faults";
@@ -33,6 +34,14 @@ pub(crate) struct ChaosArgs {
     /// Form the cluster from a secret, and start its allocator. Without --scenario, --config, --program or a command, an odd seed does so too
     #[arg(long, conflicts_with = "compose")]
     pub(crate) allocator: bool,
+    /// Let the last N of the nodes run the library weft-gossip instead of a daemon. Implies --allocator, unless --secret is given
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u8).range(1..),
+        conflicts_with_all = ["compose", "nat", "program", "config", "command"]
+    )]
+    pub(crate) light: Option<u8>,
     /// Put each of these nodes behind a NAT of its own, such as 3,4,5. Node 1 stays public; needs root on some kernels
     #[arg(
         long,

@@ -70,6 +70,15 @@ pub(super) fn start(config: &Config) -> Result<LogFlush, CliError> {
     Ok(flush)
 }
 
+/// Starts the log of a process without settings.
+pub(crate) fn start_plain() {
+    let (directives, _) = directives(&std::env::var("WEFT_LOG").unwrap_or_default());
+    let to_stderr = fmt::fmt()
+        .with_env_filter(directives)
+        .with_writer(std::io::stderr);
+    to_stderr.with_ansi(false).init();
+}
+
 /// Writes a field of the text format as a part of one line, with names instead of the ids of nodes. The field `id` is the exception.
 fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> std::fmt::Result {
     let text = printable(&format!("{value:?}"));
@@ -89,6 +98,16 @@ const RENAMED_TARGETS: [(&str, &str); 7] = [
     ("weft_resolver", "weft_lookup"),
     ("weft_config", "weft_daemon::config"),
     ("weft_report", "weft_lab::report"),
+];
+
+/// Targets of an earlier release, each with the target that has a part of its messages now.
+const DIVIDED_TARGETS: [(&str, &str); 6] = [
+    ("weft_core", "weft_protocol"),
+    ("weft_controller::context", "weft_agent::readiness"),
+    ("weft_controller::members", "weft_agent::members"),
+    ("weft_controller::tables", "weft_agent::tables"),
+    ("weft_daemon::address", "weft_agent::address"),
+    ("weft_daemon::seed_search", "weft_agent::search"),
 ];
 
 /// Returns the directives for a value of `--log`, and a word that was probably meant as a level.
@@ -121,7 +140,20 @@ fn directives(log: &str) -> (String, Option<&str>) {
     for (path, target) in RENAMED_TARGETS {
         directives = directives.replace(path, target);
     }
+    let further = Vec::from_iter(directives.split(',').flat_map(of_divided_targets));
+    directives.extend(further);
     (directives, unknown)
+}
+
+/// Returns the directives that select the messages which this one selected in an earlier release, each after a comma.
+fn of_divided_targets(directive: &str) -> impl Iterator<Item = String> {
+    let (target, level) = directive.split_at(directive.rfind('=').unwrap_or(directive.len()));
+    DIVIDED_TARGETS.iter().filter_map(move |(former, current)| {
+        let below = target.strip_prefix(former);
+        let is_above = former.starts_with(target) && !current.starts_with(target);
+        let rest = below.or(is_above.then_some(""))?;
+        Some(format!(",{current}{rest}{level}"))
+    })
 }
 
 #[cfg(test)]
@@ -138,6 +170,14 @@ mod tests {
             ("weft=debug", "weft=debug"),
             ("weft::docker=debug", "weft_containers::docker=debug"),
             ("weft::runtimes::cni=debug", "weft_containers::cni=debug"),
+            (
+                "weft::core::netdb=debug",
+                "weft_core::netdb=debug,weft_protocol::netdb=debug",
+            ),
+            (
+                "weft_daemon=off",
+                "weft_daemon=off,weft_agent::address=off,weft_agent::search=off",
+            ),
             ("weft_runtime::join=trace", "weft_transport::join=trace"),
         ] {
             let expected = format!("{DEFAULT},{expected}");

@@ -3,7 +3,7 @@
 mod first_start;
 pub(super) mod journal;
 mod leave;
-mod log;
+pub(crate) mod log;
 mod log_writer;
 mod notify;
 pub(super) mod reexec;

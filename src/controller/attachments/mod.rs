@@ -543,7 +543,10 @@ impl NetworkAttachments {
 
     /// Deletes a network's user entries and the addresses that an engine has reserved from disk. The caller has both its locks.
     async fn forget_entries(&self, network: NetworkId) -> Result<(), ControllerError> {
-        self.context.temporary_entries().forget_network(network);
+        self.context
+            .agent()
+            .temporary_entries
+            .forget_network(network);
         self.store
             .access(move |store| {
                 store.remove_entries(network)?;

@@ -1,10 +1,8 @@
 //! The reasons for a missing answer of a node.
 
+use weft_agent::members::removed::REMOVED_ANSWER;
 use weft_core::wire::codec::CodecError;
 use weft_transport::streams::{CallRejection, StreamError};
-
-/// Answer to every request of a removed node. Nodes compare this text, so it must not change.
-pub(crate) const REMOVED: &str = "the node was removed from the cluster";
 
 /// Why a node has not given the expected answer. The text continues a sentence about the node.
 #[derive(Debug, thiserror::Error)]
@@ -55,5 +53,5 @@ impl From<StreamError> for AskError {
 
 /// Returns whether a node rejected the request because this node was removed from the cluster.
 pub fn is_removal_error(error: &StreamError) -> bool {
-    matches!(error, StreamError::Refused(CallRejection(why)) if why == REMOVED)
+    matches!(error, StreamError::Refused(CallRejection(why)) if why == REMOVED_ANSWER)
 }

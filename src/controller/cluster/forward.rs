@@ -10,6 +10,7 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use weft_agent::members::capabilities::remove_light_nodes;
 use weft_core::{model::NodeId, wire::codec};
 use weft_raft as raft;
 use weft_transport::{
@@ -117,6 +118,8 @@ impl Forwarder {
         let own = self.handle.own_state().await.map(|own| own.identity.node);
         let is_alive = members.iter().any(|(node, _)| *node == to);
         members.retain(|(node, _)| is_alive && *node != to && Ok(*node) != own);
+        let forwarding = remove_light_nodes(&self.handle, &mut members, |(node, _)| *node).await;
+        forwarding.map_err(|_stopped| ForwardFailure::NotSent)?;
         let chosen = usize::try_from(clock::seed())
             .unwrap_or(0)
             .checked_rem(members.len());

@@ -53,7 +53,10 @@ impl Context {
     /// As [`Self::has_allocator`]. A node that has just started waits for its members first.
     pub(crate) async fn finds_allocator(&self) -> Result<bool, Stopped> {
         if !self.has_allocator() {
-            self.readiness.wait_during_start(NetworkId::CLUSTER).await?;
+            self.agent
+                .readiness
+                .wait_during_start(NetworkId::CLUSTER)
+                .await?;
         }
         Ok(self.has_allocator())
     }
@@ -184,15 +187,6 @@ impl Context {
             text: "this node is not registered with the allocator, so it gets no endpoints: `weft status` shows the reason".to_owned(),
             error: Box::new(ControllerError::NoLeader),
         })
-    }
-
-    /// Attaches this node to a network.
-    pub(crate) async fn attach(&self, network: NetworkId) -> Result<(), ControllerError> {
-        // With tokens, not all members carry the built-in network: it is not in their cluster log.
-        if network == NetworkId::BUILT_IN && self.has_tokens() {
-            return Ok(self.handle.attach(network).await?);
-        }
-        Ok(self.handle.attach_listed(network).await?)
     }
 }
 

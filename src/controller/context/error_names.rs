@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use weft_agent::tables::not_attached_text;
 use weft_core::{
     allocator::AllocatorError,
     model::{EndpointId, Name, NetworkId},
@@ -83,10 +84,7 @@ fn describe(error: &ControllerError, names: &ObjectNames) -> Option<String> {
         Some((names.networks.get(network)?, name))
     };
     if let ControllerError::NotAttached(id) = error {
-        let network = network(id)?;
-        return Some(format!(
-            "this node has not attached to network {network} yet: try again; `weft network inspect {network}` shows its state"
-        ));
+        return Some(not_attached_text(network(id)?.as_str()));
     }
     let ControllerError::Driver(error) = error else {
         return None;

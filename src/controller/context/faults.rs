@@ -10,44 +10,12 @@ use futures_util::{
     future::{BoxFuture, ready},
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::{
-    diagnosis::{Severity, fault::NodeFault, label},
-    model::NetworkRecord,
-    node::NodeStats,
-};
+use weft_agent::Agent;
+pub use weft_agent::faults::Faults;
+pub(crate) use weft_agent::faults::{FaultInputs, FaultReporter, log_fault};
+use weft_core::diagnosis::fault::NodeFault;
 
-use crate::{ControllerError, NamedMember};
-
-/// The current faults that one task has found. Each text states what failed and the command or setting that helps.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Faults {
-    /// Faults that an operator must fix for this node to work. `weft status --check` fails.
-    pub problems: Vec<String>,
-    /// Faults of other nodes, and those that this node tolerates.
-    pub warnings: Vec<String>,
-}
-
-impl Faults {
-    /// Returns the texts of faults.
-    pub(crate) fn of<'a>(faults: impl IntoIterator<Item = &'a NodeFault>) -> Self {
-        let mut texts = Self::default();
-        for fault in faults {
-            match fault.severity {
-                Severity::Problem => texts.problems.push(fault.text()),
-                Severity::Warning => texts.warnings.push(fault.text()),
-            }
-        }
-        texts
-    }
-}
-
-/// The state of the cluster, read once for all sources.
-#[derive(Clone, Copy)]
-pub(crate) struct FaultInputs<'a> {
-    pub(crate) networks: &'a [NetworkRecord],
-    pub(crate) members: &'a [NamedMember],
-    pub(crate) stats: &'a NodeStats,
-}
+use crate::ControllerError;
 
 /// The answer of a [`FaultSource`].
 pub(crate) type FoundFaults<'a> = BoxFuture<'a, Result<Vec<NodeFault>, ControllerError>>;
@@ -94,46 +62,21 @@ impl FaultRegistry {
     }
 }
 
-/// The faults that a background task has reported last.
-#[doc(hidden)]
-#[derive(Default)]
-pub struct FaultReporter(Mutex<Vec<NodeFault>>);
-
-impl FaultReporter {
-    /// Replaces the faults, and logs those that begin or end.
-    pub fn report(&self, found: impl IntoIterator<Item = NodeFault>) {
-        let found: Vec<NodeFault> = found.into_iter().collect();
-        let before = std::mem::replace(&mut *lock(&self.0), found.clone());
-        for fault in found.iter().filter(|fault| !before.contains(fault)) {
-            log_fault(fault);
-        }
-        for fault in before.iter().filter(|fault| !found.contains(fault)) {
-            tracing::info!("no longer the case: {}", fault.text());
-        }
-    }
-
-    /// Returns the first fault that is a problem.
-    pub(crate) fn problem(&self) -> Option<NodeFault> {
-        let faults = lock(&self.0);
-        let is_problem = |fault: &&NodeFault| fault.severity == Severity::Problem;
-        faults.iter().find(is_problem).cloned()
+impl FaultSource for FaultReporter {
+    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+        known_faults(self.current())
     }
 }
 
-impl FaultSource for FaultReporter {
-    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
-        known_faults(lock(&self.0).clone())
+impl FaultSource for Agent {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        Box::pin(async move { Ok(self.faults(inputs).await?) })
     }
 }
 
 /// Returns the answer of a source that does not wait.
 pub(crate) fn known_faults(faults: Vec<NodeFault>) -> FoundFaults<'static> {
     ready(Ok(faults)).boxed()
-}
-
-/// Logs a fault that has begun.
-pub(crate) fn log_fault(fault: &NodeFault) {
-    tracing::warn!(code = %label(fault.code), subject = %fault.subject, "{}", fault.text());
 }
 
 /// Each change is a single push or replacement, so the value of a poisoned lock is valid.
@@ -148,7 +91,10 @@ pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::diagnosis::fault::{FaultCode, FaultSubject};
+    use weft_core::{
+        diagnosis::fault::{FaultCode, FaultSubject},
+        node::NodeStats,
+    };
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use tokio::{sync::oneshot, task::spawn_blocking};
+use weft_agent::operations::result_of;
 use weft_core::model::{EndpointId, EndpointRecord, Key, Name, NetworkId, TableName};
 use weft_store::{EndpointIndex, Store, StoreError, StoredEndpoint};
 
-use super::result_of;
 use crate::ControllerError;
 
 /// The data file of this node.

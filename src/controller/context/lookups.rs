@@ -5,12 +5,11 @@ use std::{
     net::IpAddr,
 };
 
+use weft_agent::members::capabilities;
 use weft_core::{
-    model::{
-        EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId, NodeRecord,
-    },
+    model::{EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId},
     overlay::is_encrypted,
-    tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES, Row},
+    tables::{ENDPOINTS, NETWORKS, Row},
 };
 use weft_driver::Joined;
 use weft_store::StoredEndpoint;
@@ -129,21 +128,15 @@ impl Context {
         if let ControllerError::NotOwner { owner }
         | ControllerError::EntryExists { owner }
         | ControllerError::Older(owner) = &mut error
-            && let Ok(mut names) = self.node_names().await
         {
-            if !names.contains_key(&owner.node) {
-                // The node is down.
-                names = self.admitted_names().await.unwrap_or_default();
-            }
-            owner.name = names.remove(&owner.node);
+            owner.name = self.agent.name_of(owner.node).await.unwrap_or_default();
         }
         error
     }
 
     /// Returns the names of the live nodes, from their own records.
     pub async fn node_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
-        let records = self.node_records().await?.into_iter();
-        Ok(records.map(|(node, record)| (node, record.name)).collect())
+        Ok(self.agent.node_names().await?)
     }
 
     /// Returns `ENDPOINT@NODE` for each endpoint.
@@ -160,26 +153,31 @@ impl Context {
         }))
     }
 
-    /// Returns the names of the admitted members. With a shared secret, these are the registered and the live nodes.
+    /// Returns the names of the admitted members. With a shared secret, these are the registered and the live nodes, but no light nodes:
+    /// those have no part in networks.
     pub(crate) async fn admitted_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
         let mut names = self.registered_names().await?;
         if !self.has_tokens() {
-            names.extend(self.node_names().await?);
+            let mut live = self.node_names().await?;
+            let capabilities = self.node_capabilities().await?;
+            live.retain(|node, _| capabilities.contains_key(node));
+            names.extend(live);
         }
         Ok(names)
     }
 
     /// Returns the members in the state of the allocator.
     pub(crate) async fn registered_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
-        let rows = self.handle.rows(MEMBERS).await?.into_iter();
-        Ok(rows.map(|row| (row.key, row.record.name)).collect())
+        Ok(self.agent.registered_names().await?)
     }
 
-    pub(crate) async fn node_records(
+    /// Returns the capabilities of all live nodes but the light ones.
+    pub(crate) async fn node_capabilities(
         &self,
-    ) -> Result<BTreeMap<NodeId, NodeRecord>, ControllerError> {
-        let rows = self.handle.rows(NODES).await?.into_iter();
-        Ok(rows.map(|row| (row.key, row.record)).collect())
+    ) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
+        let mut published = capabilities::of_live_nodes(&self.handle).await?;
+        published.retain(|_, has| !capabilities::is_light(has));
+        Ok(published)
     }
 }
 

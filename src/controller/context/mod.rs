@@ -1,5 +1,6 @@
 //! What all services share: the identity of this node, lookups, the setup state of networks, faults, and the execution of operations.
 
+mod agent_store;
 mod allocator;
 pub(super) mod barrier;
 mod disconnected;
@@ -10,12 +11,9 @@ pub(super) mod host_guard;
 pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
-pub(super) mod pending_removals;
-pub(super) mod readiness;
-mod replica_lag;
+mod readiness;
 pub(super) mod setup_state;
 pub(super) mod tasks;
-pub(super) mod temporary_entries;
 
 use std::{
     collections::BTreeMap,
@@ -26,18 +24,17 @@ use std::{
 
 use futures_util::{FutureExt, future::BoxFuture};
 use rand::{SeedableRng, rngs::StdRng};
-use tokio::{
-    sync::{oneshot, watch},
-    task::JoinHandle,
-};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+pub(crate) use weft_agent::VERSION;
+use weft_agent::{Agent, Defects};
 use weft_core::{
     allocator::{Action, ActionResult, AllocatorError},
     diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
     wire::founding::Founding,
 };
-use weft_dataplane::Dataplane;
+use weft_dataplane::{Dataplane, defects};
 use weft_raft::{ProposeError, Raft};
 use weft_transport::{
     Handle,
@@ -45,22 +42,13 @@ use weft_transport::{
 };
 
 use self::{
-    disconnected::Disconnections,
-    faults::{FaultRegistry, FaultReporter},
-    local_store::LocalStore,
-    readiness::TableReadiness,
-    replica_lag::ReplicaLagFaults,
-    setup_state::SetupState,
-    tasks::TaskMonitor,
-    temporary_entries::TemporaryEntries,
+    disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore,
+    setup_state::SetupState, tasks::TaskMonitor,
 };
-use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
+use super::{ControllerError, Dependencies, Setup};
 
 /// The data plane of this driver is part of the node's status.
 pub(crate) const OVERLAY: &str = "overlay";
-
-/// The version of the program.
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How long other operations wait for the setup of a network.
 const SETUP_DEADLINE: Duration = Duration::from_secs(5);
@@ -80,8 +68,7 @@ pub struct Context {
     handle: Handle,
     raft: Raft,
     store: LocalStore,
-    removals: Arc<PendingRemovals>,
-    temporary_entries: Arc<TemporaryEntries>,
+    agent: Arc<Agent>,
     setup_states: watch::Sender<BTreeMap<NetworkId, SetupState>>,
     /// The same for the API. It changes under the lock of `setup_states`.
     setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
@@ -89,18 +76,21 @@ pub struct Context {
     network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
     faults: FaultRegistry,
     disconnected: Arc<Disconnections>,
-    readiness: Arc<TableReadiness>,
     disk_faults: Arc<disk_faults::DiskFaults>,
-    _lag_faults: Arc<ReplicaLagFaults>,
-    /// The running operations.
-    tasks: TaskTracker,
     monitor: TaskMonitor,
     dataplane: Arc<OnceLock<Arc<dyn Dataplane>>>,
 }
 
 impl Context {
-    pub(super) fn new(parts: &Dependencies, removals: Arc<PendingRemovals>) -> Self {
+    pub(super) fn new(parts: &Dependencies) -> Self {
         let faults = FaultRegistry::default();
+        let agent = Agent::new(
+            parts.name.clone(),
+            parts.handle.clone(),
+            parts.dialer.clone(),
+            parts.clock,
+            Defects(defects::is_active),
+        );
         Self {
             node: parts.node,
             name: parts.name.clone(),
@@ -117,20 +107,13 @@ impl Context {
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
             store: LocalStore::new(&parts.store),
-            removals,
-            temporary_entries: Arc::default(),
+            agent: faults.register(agent),
             setup_states: watch::Sender::default(),
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
-            readiness: faults.register(TableReadiness::new(parts.handle.clone())),
             disk_faults: faults.register(disk_faults::DiskFaults::new(&parts.store)),
-            _lag_faults: faults.register(ReplicaLagFaults {
-                handle: parts.handle.clone(),
-                tls: parts.tls.clone(),
-            }),
             faults,
-            tasks: TaskTracker::new(),
             monitor: TaskMonitor::default(),
             dataplane: Arc::default(),
         }
@@ -145,9 +128,10 @@ impl Context {
         self.cluster
     }
 
-    #[cfg(test)]
-    pub(super) fn removals(&self) -> &PendingRemovals {
-        &self.removals
+    /// Returns the parts of gossip that all kinds of nodes share.
+    #[doc(hidden)]
+    pub fn agent(&self) -> &Agent {
+        &self.agent
     }
 
     /// Called when a network no longer exists on this node.
@@ -179,12 +163,6 @@ impl Context {
         self.disconnected.report(fault);
     }
 
-    /// Adds a source of faults until the result is dropped.
-    #[doc(hidden)]
-    pub fn fault_reporter(&self) -> Arc<FaultReporter> {
-        self.faults.reporter()
-    }
-
     /// Returns the registry with which features register their faults.
     pub(super) fn faults(&self) -> &FaultRegistry {
         &self.faults
@@ -192,10 +170,6 @@ impl Context {
 
     pub(super) async fn disk_fault(&self) -> Option<NodeFault> {
         self.disk_faults.fault().await
-    }
-
-    pub(super) fn temporary_entries(&self) -> &Arc<TemporaryEntries> {
-        &self.temporary_entries
     }
 
     pub(super) fn monitor(&self) -> &TaskMonitor {
@@ -210,10 +184,6 @@ impl Context {
     /// Lets this node program the kernel. Must be called before the controller runs.
     pub(super) fn set_dataplane(&self, dataplane: Arc<dyn Dataplane>) {
         self.dataplane.get_or_init(|| dataplane);
-    }
-
-    pub(super) fn readiness(&self) -> &TableReadiness {
-        &self.readiness
     }
 
     /// Follows the setup state of each network on this node.
@@ -238,8 +208,7 @@ impl Context {
 
     /// Waits until the running operations have ended.
     pub(super) async fn drain(&self) {
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.agent.operations.drain().await;
     }
 
     /// Runs `work` to its end even if the caller stops waiting. Fails only after a panic, or if the daemon stops.
@@ -247,10 +216,7 @@ impl Context {
         &self,
         work: BoxFuture<'static, T>,
     ) -> Result<T, ControllerError> {
-        let (sender, result) = oneshot::channel();
-        let work = work.map(|result| drop(sender.send(result)));
-        let task = self.tasks.spawn(work.boxed());
-        result_of(task, result, "an operation of the controller panicked").await
+        Ok(self.agent.operations.run(work).await?)
     }
 
     /// As [`Self::run_in_task`], and replaces the ids in the error of `work` by names.
@@ -339,22 +305,6 @@ pub(super) fn proposal_error(error: ProposeError) -> ControllerError {
         }
         ProposeError::Refused(other) => ControllerError::Refused(other),
     }
-}
-
-/// Waits for a task, and returns the result that it has sent.
-///
-/// Tasks are boxed and return no value, because the compiler copies tokio's task code for each type of task and result.
-async fn result_of<T>(
-    task: JoinHandle<()>,
-    mut result: oneshot::Receiver<T>,
-    panicked: &'static str,
-) -> Result<T, ControllerError> {
-    if task.await.is_err_and(|error| error.is_panic()) {
-        return Err(ControllerError::Broken(panicked));
-    }
-    result
-        .try_recv()
-        .map_err(|_cancelled| ControllerError::Stopped)
 }
 
 /// Creates a random number generator for secrets, seeded by the operating system.

@@ -11,6 +11,7 @@ use std::{
 
 use tokio::{sync::OwnedMutexGuard, time::Instant};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_agent::tables::EntryLocks;
 use weft_core::{
     allocator::LeaseClient,
     diagnosis::fault::{FaultCode, FaultSubject},
@@ -26,7 +27,7 @@ const STUCK_AFTER: Duration = Duration::from_mins(2);
 #[derive(Debug, Default)]
 pub(crate) struct NetworkLocks {
     leases: Mutex<BTreeMap<NetworkId, LeaseLock>>,
-    entries: Mutex<BTreeMap<NetworkId, Arc<tokio::sync::Mutex<()>>>>,
+    entries: Arc<EntryLocks>,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +38,13 @@ struct LeaseLock {
 }
 
 impl NetworkLocks {
+    pub(crate) fn new(entries: Arc<EntryLocks>) -> Self {
+        Self {
+            leases: Mutex::default(),
+            entries,
+        }
+    }
+
     /// Locks a network: no other task changes its endpoints on this node until the guard is dropped.
     pub(crate) async fn lock(&self, network: NetworkId) -> OwnedMutexGuard<LeaseClient> {
         let leases = self.leases().entry(network).or_default().request();
@@ -61,8 +69,7 @@ impl NetworkLocks {
 
     /// Locks the entries of this node in a network.
     pub(crate) async fn lock_entries(&self, network: NetworkId) -> OwnedMutexGuard<()> {
-        let entries = lock_map(&self.entries).entry(network).or_default().clone();
-        entries.lock_owned().await
+        self.entries.lock(network).await
     }
 
     fn is_stuck(&self, network: NetworkId) -> bool {
@@ -84,7 +91,7 @@ impl NetworkLocks {
     /// Deletes the state of a removed network.
     pub(crate) fn forget(&self, network: NetworkId) {
         self.leases().remove(&network);
-        lock_map(&self.entries).remove(&network);
+        self.entries.forget(network);
     }
 
     /// Returns the blocks of this node in a network.
@@ -98,7 +105,8 @@ impl NetworkLocks {
     }
 
     fn leases(&self) -> MutexGuard<'_, BTreeMap<NetworkId, LeaseLock>> {
-        lock_map(&self.leases)
+        // A change is one insert or remove, so a panic cannot leave it half done.
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,11 +137,6 @@ impl FaultSource for NetworkLocks {
         }));
         Box::pin(async { Ok(faults) })
     }
-}
-
-fn lock_map<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A change is one insert or remove, so a panic cannot leave it half done.
-    map.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

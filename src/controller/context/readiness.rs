@@ -1,30 +1,18 @@
-//! Lets requests wait until this node has the entries of a network, so that it never denies one that it has not received yet.
+//! Lets requests wait until this node has the list of networks, so that it never denies one that it has not received yet.
 
-use std::{
-    collections::BTreeSet,
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::collections::BTreeSet;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout, timeout_at};
+use weft_agent::readiness::{WAIT_MAX, not_synced};
 use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject},
-    model::{NetworkId, NetworkRecord},
+    model::{Name, NetworkId, NetworkRecord},
     tables::NETWORKS,
 };
 use weft_store::Store;
-use weft_transport::{Handle, Stopped};
+use weft_transport::{Stopped, SyncProgress};
 
-use super::{
-    faults::{FaultInputs, FaultSource, FoundFaults},
-    lookups::select_network,
-};
+use super::lookups::select_network;
 use crate::{Context, ControllerError};
-
-/// How long a request waits. If all nodes start at once, each waits up to 3 s for a leader, and then 4 s for a peer that is synced.
-const WAIT_MAX: Duration = Duration::from_secs(8);
-/// Interval of the check while a request waits.
-const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 impl Context {
     /// Finds a network by name, or else by id. Reports that it does not exist only if this node has the list of networks.
@@ -45,27 +33,58 @@ impl Context {
     ) -> Result<NetworkRecord, ControllerError> {
         self.check_has_networks(wanted).await?;
         let deadline = Instant::now() + WAIT_MAX;
-        let mut is_complete = false;
+        // The progress before the last lookup. Most lookups succeed without it.
+        let mut seen: Option<SyncProgress> = None;
+        let mut has_list = false;
         loop {
             match self.known_network(wanted).await {
-                Err(ControllerError::NoSuchNetwork(_)) if !is_complete => {}
+                Err(ControllerError::NoSuchNetwork(_)) if !has_list => {}
                 found => return found,
             }
-            if self.handle.is_complete(NetworkId::CLUSTER).await? {
-                is_complete = self.has_network_list().await?;
-                if is_complete {
-                    // The list may have arrived after the lookup.
-                    continue;
-                }
-                if without_list == WithoutList::UseStored {
+            if let Some(seen) = seen {
+                if seen.is_complete && without_list == WithoutList::UseStored {
                     let bound = self.store.access(Store::bound_networks).await?;
                     if let Some(stored) = select_network(&bound, wanted) {
                         return Ok(stored.clone());
                     }
                 }
+                self.wait_for_list(seen, deadline).await?;
             }
-            wait_for_list(deadline).await?;
+            let progress = self.handle.sync_progress(NetworkId::CLUSTER).await?;
+            has_list = progress.is_complete && self.has_network_list().await?;
+            seen = Some(progress);
         }
+    }
+
+    /// Waits until the list of networks may have changed, or fails after the deadline.
+    async fn wait_for_list(
+        &self,
+        seen: SyncProgress,
+        deadline: Instant,
+    ) -> Result<(), ControllerError> {
+        if Instant::now() >= deadline {
+            return Err(not_synced(NetworkId::CLUSTER, "the list of networks").into());
+        }
+        // After the deadline, the caller looks once more.
+        let changed = timeout_at(deadline, self.handle.until_progress(seen)).await;
+        Ok(changed.unwrap_or(Ok(()))?)
+    }
+
+    /// Waits until a network that the leader has confirmed is in the list of this node, or until the time limit.
+    #[doc(hidden)]
+    pub async fn until_network_arrives(&self, name: &Name) -> Result<(), ControllerError> {
+        let mut networks = self.handle.watch_table(NETWORKS);
+        let arrived = async {
+            while !networks
+                .next()
+                .await?
+                .into_rows()
+                .iter()
+                .any(|row| row.record.name == *name)
+            {}
+            Ok(())
+        };
+        timeout(WAIT_MAX, arrived).await.unwrap_or(Ok(()))
     }
 
     async fn has_network_list(&self) -> Result<bool, Stopped> {
@@ -76,20 +95,23 @@ impl Context {
     #[doc(hidden)]
     pub async fn require_network_list(&self) -> Result<(), ControllerError> {
         let deadline = Instant::now() + WAIT_MAX;
-        while !self.has_network_list().await? {
-            wait_for_list(deadline).await?;
+        loop {
+            let seen = self.handle.sync_progress(NetworkId::CLUSTER).await?;
+            if self.has_network_list().await? {
+                return Ok(());
+            }
+            self.wait_for_list(seen, deadline).await?;
         }
-        Ok(())
     }
 
     /// Waits until the list of networks has these ids, or is synced without them.
     pub(crate) async fn until_listed(&self, ids: &BTreeSet<NetworkId>) -> Result<(), Stopped> {
         for id in ids {
-            while self.handle.record(NETWORKS, *id).await?.is_none()
-                && !self.handle.is_complete(NetworkId::CLUSTER).await?
-            {
-                sleep(CHECK_EVERY).await;
-            }
+            self.handle
+                .until_record(NETWORKS, *id, |node, now| {
+                    node.is_complete(now, NetworkId::CLUSTER)
+                })
+                .await?;
         }
         Ok(())
     }
@@ -99,17 +121,33 @@ impl Context {
     pub async fn require_entries(&self, wanted: Option<&str>) -> Result<(), ControllerError> {
         let deadline = Instant::now() + WAIT_MAX;
         self.require_network_list().await?;
+        let readiness = &self.agent.readiness;
         // Each round selects again, because a network may be removed meanwhile.
         'round: loop {
             let networks = self.one_network_or_all(wanted).await?;
             for network in &networks {
-                if self.readiness.is_complete(network.id).await? {
+                if readiness.is_complete(network.id).await? {
                     continue;
                 }
                 if Instant::now() >= deadline {
-                    return Err(not_synced(network.id, &format!("network {}", network.name)));
+                    return Err(not_synced(network.id, &format!("network {}", network.name)).into());
                 }
-                sleep(CHECK_EVERY).await;
+                let id = network.id;
+                let changed = async {
+                    readiness.until_restored().await;
+                    let key = NETWORKS.key(&id);
+                    self.handle
+                        .until(move |node, now| {
+                            let record = node.netdb().get(
+                                NetworkId::CLUSTER,
+                                NETWORKS.as_str(),
+                                key.as_bytes(),
+                            );
+                            record.is_none() || node.is_complete(now, id)
+                        })
+                        .await
+                };
+                timeout_at(deadline, changed).await.unwrap_or(Ok(()))?;
                 continue 'round;
             }
             let only = wanted.and(networks.first()).map(|network| network.id);
@@ -123,119 +161,4 @@ impl Context {
 enum WithoutList {
     Fail,
     UseStored,
-}
-
-/// Waits for the next check of the list of networks, or fails after the deadline.
-async fn wait_for_list(deadline: Instant) -> Result<(), ControllerError> {
-    if Instant::now() >= deadline {
-        return Err(not_synced(NetworkId::CLUSTER, "the list of networks"));
-    }
-    sleep(CHECK_EVERY).await;
-    Ok(())
-}
-
-pub(crate) struct TableReadiness {
-    handle: Handle,
-    started: Instant,
-    /// Whether the stored entries are in the database.
-    is_restored: AtomicBool,
-}
-
-impl TableReadiness {
-    pub(super) fn new(handle: Handle) -> Self {
-        Self {
-            handle,
-            started: Instant::now(),
-            is_restored: AtomicBool::new(false),
-        }
-    }
-
-    /// Called when the stored entries are in the database again.
-    pub(crate) fn mark_restored(&self) {
-        self.is_restored.store(true, Ordering::Release);
-    }
-
-    /// Returns whether the node is in the first seconds after its start, and has not synced a network yet.
-    pub(crate) async fn is_starting(&self, network: NetworkId) -> Result<bool, Stopped> {
-        Ok(self.started.elapsed() < WAIT_MAX && !self.handle.is_complete(network).await?)
-    }
-
-    /// Called after a write of a user, which must not wait for the end of a long start.
-    pub(crate) async fn send_early_write(&self) -> Result<(), Stopped> {
-        if !self.is_restored() {
-            self.handle.end_hold().await?;
-        }
-        Ok(())
-    }
-
-    fn is_restored(&self) -> bool {
-        self.is_restored.load(Ordering::Acquire)
-    }
-
-    async fn is_complete(&self, network: NetworkId) -> Result<bool, Stopped> {
-        Ok(self.is_restored() && self.handle.is_complete(network).await?)
-    }
-
-    /// Waits until this node has synced a network, and fails after the time limit.
-    pub(crate) async fn require(
-        &self,
-        network: NetworkId,
-        name: &str,
-    ) -> Result<(), ControllerError> {
-        if self.wait(network, Instant::now() + WAIT_MAX).await? {
-            return Ok(());
-        }
-        Err(not_synced(network, &format!("network {name}")))
-    }
-
-    /// Waits until this node has attached to a network and has published its own entries, and fails after the time limit.
-    pub(crate) async fn require_restored(
-        &self,
-        network: NetworkId,
-        name: &str,
-    ) -> Result<(), ControllerError> {
-        if self.is_restored() && self.handle.synced().borrow().contains_key(&network) {
-            return Ok(self.wait_during_start(network).await?);
-        }
-        self.require(network, name).await
-    }
-
-    /// For requests that also work without the entries of other nodes: waits for them only in the first seconds after the start.
-    pub(crate) async fn wait_during_start(&self, network: NetworkId) -> Result<(), Stopped> {
-        self.wait(network, self.started + WAIT_MAX).await.map(drop)
-    }
-
-    /// Returns whether this node has synced a network before the deadline.
-    async fn wait(&self, network: NetworkId, deadline: Instant) -> Result<bool, Stopped> {
-        while Instant::now() < deadline {
-            if self.is_complete(network).await? {
-                return Ok(true);
-            }
-            sleep(CHECK_EVERY).await;
-        }
-        Ok(false)
-    }
-}
-
-impl FaultSource for TableReadiness {
-    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
-        Box::pin(async {
-            if !self.handle.is_sync_overdue(WAIT_MAX).await? {
-                return Ok(Vec::new());
-            }
-            let message = "this node has not received the entries of live members, and refuses to read tables";
-            let remedy = "check that the TCP port of Weft is open between the nodes";
-            let fault = FaultCode::NotSynced.problem(FaultSubject::ThisNode, message);
-            Ok(vec![fault.with_remedy(": ", remedy)])
-        })
-    }
-}
-
-pub(crate) fn not_synced(network: NetworkId, subject: &str) -> ControllerError {
-    ControllerError::Named {
-        text: format!(
-            "this node has not synced {subject} yet: try again, or use another node; `weft doctor` checks the connections to other nodes"
-        ),
-        error: Box::new(ControllerError::NotAttached(network)),
-    }
 }

@@ -9,6 +9,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use weft_agent::members::capabilities::is_light;
 use weft_core::{
     diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
     membership::MemberStatus,
@@ -21,7 +22,7 @@ use weft_transport::{
     streams::{Dialer, Service, StreamError},
 };
 
-use super::{DiagnosisInputs, observation::Observation};
+use super::{DiagnosisInputs, light_nodes, observation::Observation};
 use crate::{
     Context, ControllerError, MemberDirectory, NamedMember,
     cluster::{
@@ -98,6 +99,10 @@ impl AskedMember {
         (self.listed.as_ref()).is_some_and(|it| it.member.state.is_alive())
     }
 
+    pub(super) fn is_light(&self) -> bool {
+        (self.listed.as_ref()).is_some_and(|listed| is_light(&listed.capabilities))
+    }
+
     /// Returns whether its containers answer without its daemon.
     pub(super) fn is_away(&self) -> bool {
         let away = self.listed.as_ref().and_then(|listed| listed.away);
@@ -141,6 +146,7 @@ pub(crate) trait DiagnosisAnswers: Send + Sync {
 pub(crate) struct DiagnosisClient {
     context: Context,
     handle: Handle,
+    dialer: Dialer,
     cluster: ClusterClient,
     forwarder: Forwarder,
     members: MemberDirectory,
@@ -152,6 +158,7 @@ impl DiagnosisClient {
         Arc::new(Self {
             context: inputs.context.clone(),
             handle: inputs.parts.handle.clone(),
+            dialer: inputs.parts.dialer.clone(),
             forwarder: Forwarder::new(&inputs.parts.handle, &inputs.parts.dialer),
             cluster: ClusterClient::new(inputs.parts, inputs.context),
             members: inputs.members.clone(),
@@ -230,9 +237,9 @@ impl DiagnosisClient {
         query: &DiagnosisQuery,
         limit: Duration,
     ) -> BoxFuture<'a, Result<T, AskError>> {
-        let query = serde_json::to_vec(query).expect("these types have string keys");
+        let query = query.clone();
         Box::pin(async move {
-            let answer = self.call_member(member, query, limit).await?;
+            let answer = self.call_member(member, &query, limit).await?;
             serde_json::from_slice(&answer)
                 .map_err(|error| AskError::Failed(format!("its answer is invalid: {error}")))
         })
@@ -253,11 +260,22 @@ impl DiagnosisClient {
     async fn call_member(
         &self,
         asked: &AskedMember,
-        query: Vec<u8>,
+        query: &DiagnosisQuery,
         limit: Duration,
     ) -> Result<Vec<u8>, AskError> {
         let listed = asked.reachable().ok_or(AskError::Down)?;
         let member = &listed.member;
+        if asked.is_light() {
+            return Box::pin(light_nodes::ask(
+                &self.dialer,
+                member,
+                &asked.name,
+                query,
+                limit,
+            ))
+            .await;
+        }
+        let query = serde_json::to_vec(query).expect("these types have string keys");
         if member.ours {
             let own = self.own.upgrade().ok_or(AskError::Down)?;
             return own.answer(&query).await.map_err(AskError::Failed);

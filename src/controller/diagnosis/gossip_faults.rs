@@ -1,4 +1,4 @@
-//! The faults of gossip and DNS. Their packages do not know the registry.
+//! The faults of certificates, DNS and the containers of other members. Their packages do not know the registry.
 
 use std::sync::{Arc, OnceLock};
 
@@ -48,12 +48,12 @@ impl GossipFaults {
 
 impl FaultSource for GossipFaults {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
-        let FaultInputs { members, stats, .. } = inputs;
+        let FaultInputs { members, .. } = inputs;
         let Some(own) = members.iter().find(|named| named.member.ours) else {
             return known_faults(Vec::new());
         };
         let address = own.member.addr;
-        let mut faults = membership::of(stats, address, members);
+        let mut faults = Vec::new();
         if self.tls.stats().is_time_disputed {
             faults.push(membership::time_dispute(&self.tls.expired_calls(), members));
         }

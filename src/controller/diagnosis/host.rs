@@ -264,7 +264,7 @@ async fn inspect(
         let behind = Check::Clock.problem("the clock of this host shows a time before 2026");
         diagnosis
             .findings
-            .push(behind.fixed_by(super::membership::SET_CLOCK));
+            .push(behind.fixed_by(weft_agent::faults::members::SET_CLOCK));
     }
     (diagnosis, facts.ok())
 }

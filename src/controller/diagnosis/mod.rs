@@ -12,6 +12,7 @@ mod firewall;
 mod gossip_faults;
 mod host;
 mod host_flows;
+mod light_nodes;
 mod membership;
 mod needs;
 mod node;

@@ -84,7 +84,7 @@ impl ReplicaVerifier {
         for (node, summary) in &summaries {
             let missing = networks
                 .iter()
-                .filter(|(id, _)| !summary.networks.contains(id));
+                .filter(|(id, _)| !members[node].is_light() && !summary.networks.contains(id));
             let missing =
                 missing.map(|(_, name)| (name.clone(), "its entries are not synced".to_owned()));
             for (network, text) in missing.chain(summary.kernel.iter().cloned()) {

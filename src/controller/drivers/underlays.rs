@@ -4,6 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use rand::RngExt;
 use tokio::sync::watch;
+use weft_agent::tables::pending_removals::FIRST_RETRY;
 use weft_core::{
     model::{NetworkId, NodeId},
     overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret},
@@ -13,7 +14,7 @@ use weft_driver::{Encryption, Overlay};
 use weft_transport::{PutError, RowEvent, Stopped, clock};
 
 use super::DriverReports;
-use crate::context::{entropy, pending_removals::FIRST_RETRY};
+use crate::context::entropy;
 
 impl DriverReports {
     /// Publishes the underlay and the WireGuard keys of this node. Returns when the node stops.

@@ -69,7 +69,7 @@ impl Endpoints {
                     let place = (network.id, entry.table.clone(), entry.key.clone());
                     is_of(stored, &entry)
                         || (entry.ours
-                            && self.context.temporary_entries().get(&place).endpoint
+                            && self.context.agent().temporary_entries.get(&place).endpoint
                                 == Some(stored.record.id))
                 }
                 None => {

@@ -9,6 +9,10 @@ use std::{
 
 use tokio::task::JoinSet;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_agent::tables::{
+    pending_removals::{PendingRemovals, Place, remove_entry},
+    temporary_entries::TemporaryEntries,
+};
 use weft_core::{
     model::{EndpointId, EndpointRecord, Hlc, NetworkId, TableEntry, TableName},
     netdb::{PutMode, WriteError},
@@ -19,17 +23,11 @@ use weft_core::{
 use weft_dataplane::defects;
 use weft_dns::SandboxDns;
 use weft_store::{StoredEndpoint, WriteTimes};
-use weft_transport::{Backoff, Handle, PutError, Stopped};
+use weft_transport::{Handle, PutError, Stopped};
 
 use crate::{
     Context, ControllerError, Dependencies,
-    context::{
-        local_store::LocalStore,
-        network_locks::NetworkLocks,
-        pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
-        tasks::TaskMonitor,
-        temporary_entries::TemporaryEntries,
-    },
+    context::{local_store::LocalStore, network_locks::NetworkLocks, tasks::TaskMonitor},
     endpoints::missing_addresses,
 };
 
@@ -58,18 +56,17 @@ impl EntryPublisher {
         parts: &Dependencies,
         context: &Context,
         locks: &Arc<NetworkLocks>,
-        removals: &Arc<PendingRemovals>,
         sandbox_dns: &SandboxDns,
     ) -> Self {
         Self {
             handle: parts.handle.clone(),
             store: LocalStore::new(&parts.store),
             locks: locks.clone(),
-            removals: removals.clone(),
+            removals: context.agent().removals.clone(),
             sandbox_dns: sandbox_dns.clone(),
             address_checks: Arc::default(),
             monitor: context.monitor().clone(),
-            temporary_entries: context.temporary_entries().clone(),
+            temporary_entries: context.agent().temporary_entries.clone(),
         }
     }
 
@@ -377,22 +374,16 @@ impl EntryPublisher {
 
     /// Retries failed removals with increasing delays.
     pub(crate) async fn retry_removals(self) -> Result<(), Stopped> {
-        let removals = &self.removals;
-        loop {
-            removals.until_pending().await;
-            let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
-            while removals.len() > 0 {
-                backoff.wait().await;
-                for place in removals.pending() {
-                    let _lock = self.locks.lock(place.0).await;
-                    let _entries = self.locks.lock_entries(place.0).await;
-                    // A join may have written the entry again while this task waited for the lock.
-                    if removals.contains(&place) && self.remove(&place).await {
-                        removals.cancel(&place);
-                    }
-                }
+        let attempt = async |place: Place| {
+            let _lock = self.locks.lock(place.0).await;
+            let _entries = self.locks.lock_entries(place.0).await;
+            // A join may have written the entry again while this task waited for the lock.
+            if self.removals.contains(&place) && self.remove(&place).await {
+                self.removals.cancel(&place);
             }
-        }
+        };
+        self.removals.retry(|place| Box::pin(attempt(place))).await;
+        Ok(())
     }
 }
 

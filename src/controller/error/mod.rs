@@ -3,13 +3,15 @@
 pub(super) mod allocator;
 mod service;
 
-use std::{fmt, net::IpAddr};
+use std::net::IpAddr;
 
 pub use self::service::ServiceError;
+use weft_agent::AgentError;
+pub use weft_agent::OwnerNode;
 use weft_core::{
     allocator::AllocatorError,
     ipam::{NoAddressReason, ReservedRange},
-    model::{LabelError, LimitError, Name, NetworkId, NodeId},
+    model::{LabelError, LimitError, Name, NetworkId},
     netdb::WriteError,
 };
 use weft_driver::{DriverError, IpamError, RegistryError, SourceError};
@@ -21,7 +23,7 @@ use weft_transport::{PutError, Stopped};
 #[derive(Debug, thiserror::Error)]
 pub enum ControllerError {
     /// No network has that name or id.
-    #[error("there is no network {0}; `weft network ls` shows the networks")]
+    #[error("{}", AgentError::NoSuchNetwork(.0.clone()))]
     NoSuchNetwork(String),
     /// Another request removed the network at the same time.
     #[error("network {0} was created, but another request removed it before this one was answered")]
@@ -58,7 +60,7 @@ pub enum ControllerError {
         reason: String,
     },
     /// This node knows the network but has not attached to it yet. Retry.
-    #[error("this node has not attached to network {0} yet: try again")]
+    #[error("{}", AgentError::NotAttached(*.0))]
     NotAttached(NetworkId),
     /// No endpoint of the network has that name or id.
     #[error(
@@ -106,7 +108,7 @@ pub enum ControllerError {
         address: IpAddr,
     },
     /// Only the owner can change the object. Run the command on its node.
-    #[error("it belongs to node {owner}: run the command there")]
+    #[error("{}", AgentError::NotOwner { owner: owner.clone() })]
     NotOwner {
         /// The node that owns it.
         owner: OwnerNode,
@@ -123,16 +125,16 @@ pub enum ControllerError {
     )]
     OnlyVoter(String),
     /// The table already has an entry with this key.
-    #[error("the entry exists already and belongs to node {owner}")]
+    #[error("{}", AgentError::EntryExists { owner: owner.clone() })]
     EntryExists {
         /// The node that owns it.
         owner: OwnerNode,
     },
     /// The table has no entry with this key.
-    #[error("the table has no entry with this key")]
+    #[error("{}", AgentError::NoSuchEntry)]
     NoSuchEntry,
     /// Only Weft or the network's driver writes this table.
-    #[error("table {0} is written by Weft or by the network's driver; choose another table")]
+    #[error("{}", AgentError::ReservedTable(.0.clone()))]
     ReservedTable(String),
     /// A subnet or pool contains addresses that containers cannot use. Choose another one.
     #[error(transparent)]
@@ -144,9 +146,7 @@ pub enum ControllerError {
     #[error(transparent)]
     Labels(#[from] LabelError),
     /// The network has too many tables, or this node too many entries in it.
-    #[error(
-        "the limit of tables or entries in this network is reached: delete some, then try again"
-    )]
+    #[error("{}", AgentError::Backpressure)]
     Backpressure,
     /// The cluster has no leader. It elects one when a majority of the voters is available.
     #[error(
@@ -233,30 +233,6 @@ pub enum ControllerError {
     Stopped,
 }
 
-/// The node that owns an object. Only this node can change the object.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OwnerNode {
-    /// The node.
-    pub node: NodeId,
-    /// Its name, if known.
-    pub name: Option<Name>,
-}
-
-impl From<NodeId> for OwnerNode {
-    fn from(node: NodeId) -> Self {
-        Self { node, name: None }
-    }
-}
-
-impl fmt::Display for OwnerNode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.name {
-            Some(name) => write!(f, "{name}"),
-            None => write!(f, "{}", self.node),
-        }
-    }
-}
-
 impl From<Stopped> for ControllerError {
     fn from(Stopped: Stopped) -> Self {
         Self::Stopped
@@ -274,26 +250,56 @@ impl From<StoreError> for ControllerError {
 
 impl From<PutError> for ControllerError {
     fn from(error: PutError) -> Self {
-        match error {
-            PutError::Write(error) => error.into(),
-            PutError::Stopped(stopped) => stopped.into(),
-        }
+        AgentError::from(error).into()
     }
 }
 
 impl From<WriteError> for ControllerError {
     fn from(error: WriteError) -> Self {
+        AgentError::from(error).into()
+    }
+}
+
+#[doc(hidden)]
+impl From<AgentError> for ControllerError {
+    fn from(error: AgentError) -> Self {
         match error {
-            WriteError::AlreadyExists { owner } => Self::EntryExists {
-                owner: owner.into(),
+            AgentError::NoSuchNetwork(network) => Self::NoSuchNetwork(network),
+            AgentError::NotAttached(network) => Self::NotAttached(network),
+            AgentError::NotOwner { owner } => Self::NotOwner { owner },
+            AgentError::EntryExists { owner } => Self::EntryExists { owner },
+            AgentError::NoSuchEntry => Self::NoSuchEntry,
+            AgentError::ReservedTable(table) => Self::ReservedTable(table),
+            AgentError::Limit(limit) => Self::Limit(limit),
+            AgentError::Labels(labels) => Self::Labels(labels),
+            AgentError::Backpressure => Self::Backpressure,
+            AgentError::Broken(what) => Self::Broken(what),
+            AgentError::Named { text, error } => Self::Named {
+                text,
+                error: Box::new((*error).into()),
             },
-            WriteError::NotFound => Self::NoSuchEntry,
-            WriteError::NotAttached(network) => Self::NotAttached(network),
-            WriteError::NotOwner { owner } => Self::NotOwner {
-                owner: owner.into(),
+            AgentError::Extension(error) => match error.downcast() {
+                Ok(own) => *own,
+                Err(other) => Self::Named {
+                    text: other.to_string(),
+                    error: Box::new(Self::Broken("an extension of the node has failed")),
+                },
             },
-            WriteError::Limit(limit) => Self::Limit(limit),
-            WriteError::Backpressure => Self::Backpressure,
+            AgentError::Stopped => Self::Stopped,
+        }
+    }
+}
+
+/// The agent passes such an error on. It decides only by the two kinds that are converted.
+#[doc(hidden)]
+impl From<ControllerError> for AgentError {
+    fn from(error: ControllerError) -> Self {
+        if let ControllerError::NoSuchNetwork(network) = error {
+            Self::NoSuchNetwork(network)
+        } else if matches!(error, ControllerError::Stopped) {
+            Self::Stopped
+        } else {
+            Self::Extension(Box::new(error))
         }
     }
 }

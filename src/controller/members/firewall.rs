@@ -11,10 +11,10 @@ use std::{
 
 use ipnet::IpNet;
 use tokio::time::sleep;
+use weft_agent::reachability::PeerReachability;
 use weft_core::{model::NodeId, paths::PairRoute};
-use weft_transport::{Backoff, Stopped, host_address::host_addresses};
+use weft_transport::{Backoff, Handle, Stopped, host_address::host_addresses};
 
-use super::reachability::PeerReachability;
 use crate::context::local_store::LocalStore;
 
 /// Number of failed connections in a row that show a firewall. Overload or the end of a fault may explain one.
@@ -26,74 +26,78 @@ const CHECKS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_
 /// Delay until a member that has not answered is asked again.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-impl PeerReachability {
-    /// Asks a member to connect to this node, and reports a firewall to the paths. Returns `false` if the member has not answered.
-    #[doc(hidden)]
-    pub async fn detect_firewall(
-        &self,
-        node: NodeId,
-        address: SocketAddr,
-    ) -> Result<bool, Stopped> {
-        let handle = self.handle();
-        if handle.paths().await?.is_behind_nat {
-            return Ok(true);
-        }
-        let own = handle.own_state().await?.identity.addr.ip();
-        let asked = async {
-            for _ in 0..FAILURES {
-                match self.check_within(node, address, ANSWER_WITHIN).await {
-                    Ok(answer) if answer.at_advertised || answer.source != own => return Ok(true),
-                    Ok(_) => {}
-                    Err(_silent) => return Ok(false),
-                }
-            }
-            tracing::info!(%node, "a firewall keeps a member from connecting to this node, opening a tunnel");
-            handle.report_firewall(node).await.map(|()| true)
-        };
-        let has_nat = async {
-            let mut checks = Backoff::new(CHECKS);
-            while !handle.paths().await?.is_behind_nat {
-                checks.wait().await;
-            }
-            Ok(true)
-        };
-        tokio::select! {
-            result = asked => result,
-            result = has_nat => result,
-        }
+/// Asks a member to connect to this node, and reports a firewall to the paths. Returns `false` if the member has not answered.
+pub async fn detect_firewall(
+    reachability: &PeerReachability,
+    handle: &Handle,
+    node: NodeId,
+    address: SocketAddr,
+) -> Result<bool, Stopped> {
+    if handle.paths().await?.is_behind_nat {
+        return Ok(true);
     }
+    let own = handle.own_state().await?.identity.addr.ip();
+    let asked = async {
+        for _ in 0..FAILURES {
+            match reachability
+                .check_within(node, address, ANSWER_WITHIN)
+                .await
+            {
+                Ok(answer) if answer.at_advertised || answer.source != own => return Ok(true),
+                Ok(_) => {}
+                Err(_silent) => return Ok(false),
+            }
+        }
+        tracing::info!(%node, "a firewall keeps a member from connecting to this node, opening a tunnel");
+        handle.report_firewall(node).await.map(|()| true)
+    };
+    let has_nat = async {
+        let mut checks = Backoff::new(CHECKS);
+        while !handle.paths().await?.is_behind_nat {
+            checks.wait().await;
+        }
+        Ok(true)
+    };
+    tokio::select! {
+        result = asked => result,
+        result = has_nat => result,
+    }
+}
 
-    /// Asks each member to which this node opens a tunnel: after a restart, an upgrade, or a join through a host of the same site.
-    pub(crate) async fn watch_for_firewall(self, store: LocalStore) -> Result<(), Stopped> {
-        let mut plans = self.handle().path_plan();
-        let mut callers = self.direct_callers();
-        let own = self.handle().own_state().await?.identity.addr.ip();
-        let mut farthest = FarthestCaller::read(store, own).await;
-        let mut decided = BTreeSet::new();
-        loop {
-            let current = callers.borrow_and_update().clone();
-            farthest.update(current).await;
-            let plan = plans.borrow_and_update().clone();
-            decided.retain(|node| plan.tunnels.contains_key(node));
-            let mut is_pending = false;
-            for (&node, tunnel) in &plan.tunnels {
-                let PairRoute::Dial(address) = tunnel.route else {
-                    continue;
-                };
-                if decided.contains(&node)
-                    || farthest.was_open_to(address.ip())
-                    || self.detect_firewall(node, address).await?
-                {
-                    decided.insert(node);
-                } else {
-                    is_pending = true;
-                }
+/// Asks each member to which this node opens a tunnel: after a restart, an upgrade, or a join through a host of the same site.
+pub(crate) async fn watch_for_firewall(
+    reachability: PeerReachability,
+    handle: Handle,
+    store: LocalStore,
+) -> Result<(), Stopped> {
+    let mut plans = handle.path_plan();
+    let mut callers = reachability.direct_callers();
+    let own = handle.own_state().await?.identity.addr.ip();
+    let mut farthest = FarthestCaller::read(store, own).await;
+    let mut decided = BTreeSet::new();
+    loop {
+        let current = callers.borrow_and_update().clone();
+        farthest.update(current).await;
+        let plan = plans.borrow_and_update().clone();
+        decided.retain(|node| plan.tunnels.contains_key(node));
+        let mut is_pending = false;
+        for (&node, tunnel) in &plan.tunnels {
+            let PairRoute::Dial(address) = tunnel.route else {
+                continue;
+            };
+            if decided.contains(&node)
+                || farthest.was_open_to(address.ip())
+                || detect_firewall(&reachability, &handle, node, address).await?
+            {
+                decided.insert(node);
+            } else {
+                is_pending = true;
             }
-            tokio::select! {
-                changed = plans.changed() => changed.map_err(|_closed| Stopped)?,
-                Ok(()) = callers.changed() => {}
-                () = sleep(RETRY_AFTER), if is_pending => {}
-            }
+        }
+        tokio::select! {
+            changed = plans.changed() => changed.map_err(|_closed| Stopped)?,
+            Ok(()) = callers.changed() => {}
+            () = sleep(RETRY_AFTER), if is_pending => {}
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use weft_agent::tables::pending_removals::{FIRST_RETRY, remove_entry};
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{LeaderRecord, NetworkId, NodeId},
@@ -12,7 +13,6 @@ use weft_raft::{Leadership, RaftHint};
 use weft_transport::{PutError, RowEvent, Stopped, clock::next_tick};
 
 use super::MemberDirectory;
-use crate::context::pending_removals::{FIRST_RETRY, remove_entry};
 
 /// Interval at which the leader checks whether the voters have changed.
 const VOTERS_EVERY: Duration = Duration::from_millis(500);

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use weft_agent::tables::pending_removals::{FIRST_RETRY, remove_entry};
 use weft_core::{
     diagnosis::{
         Severity,
@@ -25,7 +26,6 @@ use crate::{
     context::{
         faults::{FaultInputs, FaultSource, FoundFaults},
         lookups::is_plain,
-        pending_removals::{FIRST_RETRY, remove_entry},
     },
 };
 

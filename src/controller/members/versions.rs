@@ -54,7 +54,7 @@ impl MemberDirectory {
 
     /// Returns an error if a live node lacks a capability.
     pub(crate) async fn check_capability(&self, capability: &str) -> Result<(), ControllerError> {
-        let mut nodes = self.node_capabilities().await?.into_iter();
+        let mut nodes = self.context.node_capabilities().await?.into_iter();
         match nodes.find(|(_, has)| has.iter().all(|name| name.as_str() != capability)) {
             Some((node, _)) => Err(ControllerError::Older(node.into())),
             None => Ok(()),
@@ -63,7 +63,7 @@ impl MemberDirectory {
 
     /// Returns the newest version of actions that each live node can decode.
     pub(crate) async fn actions_versions(&self) -> Result<BTreeMap<NodeId, u8>, ControllerError> {
-        let announced = self.node_capabilities().await?.into_iter();
+        let announced = self.context.node_capabilities().await?.into_iter();
         Ok(announced
             .map(|(node, capabilities)| (node, actions_version(&capabilities)))
             .collect())

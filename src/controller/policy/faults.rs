@@ -49,7 +49,7 @@ impl FaultSource for Policies {
 
 impl Policies {
     async fn member_faults(&self) -> Result<Vec<NodeFault>, ControllerError> {
-        let mut outdated = self.members.node_capabilities().await?;
+        let mut outdated = self.context.node_capabilities().await?;
         outdated.retain(|_, capabilities| !applies_policy(capabilities));
         let mut names = self.context.admitted_names().await?;
         names.retain(|node, _| outdated.contains_key(node));

@@ -31,9 +31,7 @@ use self::{
     rules::{COMPARE_EVERY, PolicyRules},
     uplinks::UplinkGuard,
 };
-use crate::{
-    Context, ControllerError, Dependencies, MemberDirectory, context::local_store::LocalStore,
-};
+use crate::{Context, ControllerError, Dependencies, context::local_store::LocalStore};
 
 /// Applies and lists the policies of networks.
 pub struct Policies {
@@ -41,7 +39,6 @@ pub struct Policies {
     /// With stale entries.
     handle: Handle,
     store: LocalStore,
-    members: MemberDirectory,
     running: watch::Sender<BTreeMap<NetworkId, RunningPolicy>>,
     pending: faults::PendingTimes,
     uplinks: Arc<UplinkGuard>,
@@ -56,11 +53,7 @@ struct RunningPolicy {
 }
 
 impl Policies {
-    pub(crate) fn new(
-        parts: &Dependencies,
-        context: &Context,
-        members: &MemberDirectory,
-    ) -> Arc<Self> {
+    pub(crate) fn new(parts: &Dependencies, context: &Context) -> Arc<Self> {
         let store = LocalStore::new(&parts.store);
         let uplinks = UplinkGuard::new(store.clone());
         let bypasses = context
@@ -70,7 +63,6 @@ impl Policies {
             context: context.clone(),
             handle: parts.handle.in_scope(EntryScope::WithStale),
             store,
-            members: members.clone(),
             running: watch::Sender::default(),
             pending: faults::PendingTimes::default(),
             uplinks,

@@ -30,13 +30,13 @@ impl Policies {
         let names = self.context.admitted_names().await?;
         let deadline = Instant::now() + CAPABILITIES_WITHIN;
         let mut changes = self.handle.watch_table(CAPABILITIES);
-        let mut capabilities = self.members.node_capabilities().await?;
+        let mut capabilities = self.context.node_capabilities().await?;
         while is_first
             && names.keys().any(|node| !capabilities.contains_key(node))
             && let Ok(changed) = timeout_at(deadline, changes.next()).await
         {
             changed?;
-            capabilities = self.members.node_capabilities().await?;
+            capabilities = self.context.node_capabilities().await?;
         }
         for (node, name) in names {
             let reason = match capabilities.get(&node) {

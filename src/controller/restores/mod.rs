@@ -22,6 +22,7 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use weft_agent::members::capabilities::remove_light_nodes;
 use weft_core::{
     allocator::{ReceivedLog, StateComparison},
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
@@ -350,6 +351,7 @@ impl Restores {
     async fn members_to_ask(&self, attempt: usize) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
         let mut members = self.handle.members().await?;
         members.retain(|member| !member.ours && member.state != MemberStatus::Left);
+        remove_light_nodes(&self.handle, &mut members, |member| member.node).await?;
         let is_first = *self.progress.borrow() == ComparisonProgress::Asking;
         if is_first || attempt < NEAR_ATTEMPTS {
             members = nearest_first(self.context.node(), members, |member| member.node);

@@ -10,7 +10,9 @@ use weft_core::{
 };
 
 use super::{Service, ServiceBackend, Services, node_name};
-use crate::{ControllerError, context::readiness::not_synced};
+use weft_agent::readiness::not_synced;
+
+use crate::ControllerError;
 
 /// How long a request waits for the balancer. At a start, that waits up to 5 s for the services, and then 5 s for the endpoints.
 const KNOWN_WITHIN: Duration = Duration::from_secs(12);
@@ -38,7 +40,7 @@ impl Services {
             }
             if Instant::now() >= deadline {
                 let subject = format!("the backends of service {}", record.name);
-                return Err(not_synced(network.id, &subject));
+                return Err(not_synced(network.id, &subject).into());
             }
             sleep(CHECK_EVERY).await;
         };

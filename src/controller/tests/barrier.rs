@@ -132,7 +132,7 @@ async fn barrier_fails_while_a_removal_is_pending() {
     a.controller.context.applied("app", LONG).await.unwrap();
     let leases = a.controller.locks.lock(network.id).await;
     let place = (network.id, t, key("k"));
-    a.controller.context.removals().add([place]);
+    a.controller.context.agent().removals.add([place]);
 
     let early = a.controller.context.applied("app", SHORT).await.unwrap();
     drop(leases);

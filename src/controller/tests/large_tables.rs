@@ -5,10 +5,10 @@ use std::{ops::Range, sync::mpsc};
 use futures_util::{FutureExt, future::join_all};
 use tempfile::tempdir;
 use tokio::{runtime::Builder, task::spawn_blocking};
+use weft_agent::tables::PutOptions;
 use weft_core::model::{Key, NetworkId, TableEntry, TableName, Value};
 
 use super::cluster::{Node, Spy, TestCluster, key};
-use crate::PutOptions;
 
 #[test]
 fn long_lists_wait_for_another_thread_while_the_event_loop_answers() {
@@ -55,7 +55,11 @@ async fn batch_beyond_the_limit_of_entries_is_refused_whole() {
     let network = cluster.network("app", &[&node]).await.id;
     publish(&node, network, 0..FILLED).await;
     let tables = &node.controller.tables;
-    let put = |keys| tables.put_all("app", table(), numbered(keys), PutOptions::default());
+    let put = |keys| {
+        tables
+            .shared()
+            .put_all("app", table(), numbered(keys), PutOptions::default())
+    };
 
     let refused = put(FILLED..LIMIT + 1).await;
 

@@ -436,7 +436,7 @@ async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
     let turn = a.controller.locks.lock(first.id).await;
     let table = TableName::new("t").unwrap();
     let places = [first.id, app.id].map(|network| (network, table.clone(), key("k")));
-    a.controller.context.removals().add(places);
+    a.controller.context.agent().removals.add(places);
 
     a.controller.endpoints.remove("app", "web").await.unwrap();
     a.controller

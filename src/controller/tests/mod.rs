@@ -308,7 +308,7 @@ async fn failed_removal_is_retried_until_the_entry_is_gone() {
         .remove_entry(network.id, &entry.table, &entry.key)
         .unwrap();
     let place = (network.id, entry.table, entry.key);
-    a.controller.context.removals().add([place]);
+    a.controller.context.agent().removals.add([place]);
 
     a.until(network.id, "t", |entries| entries == 0).await;
 }

@@ -34,6 +34,7 @@ async fn restarted_node_does_not_replace_the_newer_entry_of_a_driver() {
         let applied = b
             .controller
             .tables
+            .shared()
             .applied("app", Duration::from_mins(1), 1);
         assert_eq!(applied.await.unwrap().1, 1);
         a.until(network, "endpoints", |entries| entries == 2).await;

@@ -4,6 +4,7 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::FutureExt;
 use tempfile::tempdir;
+use weft_agent::tables::PutOptions;
 use weft_core::{
     model::{NetworkId, NodeId, TableEntry, TableName, Value},
     netdb::{ATTACH_TABLE, BarrierResult, PutMode},
@@ -11,7 +12,7 @@ use weft_core::{
 };
 
 use super::cluster::{Spy, TestCluster, key, name};
-use crate::{ControllerError, PutOptions};
+use crate::ControllerError;
 
 #[tokio::test]
 async fn drivers_and_users_cannot_write_built_in_tables() {
@@ -124,7 +125,11 @@ async fn live_member_that_has_not_attached_lacks_the_changes() {
     b.connect(&a).await;
     let network = cluster.network("app", &[&a, &b]).await.id;
     let applied = async |limit, min_nodes| {
-        let waited = a.controller.tables.applied("app", limit, min_nodes);
+        let waited = a
+            .controller
+            .tables
+            .shared()
+            .applied("app", limit, min_nodes);
         waited.await.unwrap()
     };
     assert_eq!(applied(Duration::from_mins(1), 1).await.1, 1);
@@ -181,7 +186,7 @@ async fn entries_are_written_and_expire_while_an_endpoint_waits_for_its_driver()
         ..PutOptions::default()
     };
 
-    let put = tables.put_all(
+    let put = tables.shared().put_all(
         "app",
         TableName::new("t").unwrap(),
         vec![(key("k"), Value::new("v").unwrap())],

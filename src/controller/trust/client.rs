@@ -10,6 +10,7 @@ use std::{
 use bincode::Decode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use weft_agent::members::capabilities::remove_light_nodes;
 use weft_core::{
     model::{Name, NodeId},
     wire::codec,
@@ -142,7 +143,9 @@ impl TrustClient {
     }
 
     pub(super) async fn live_others(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
-        let members = self.handle.members().await?.into_iter();
+        let mut members = self.handle.members().await?;
+        remove_light_nodes(&self.handle, &mut members, |member| member.node).await?;
+        let members = members.into_iter();
         let others = members.filter(|member| !member.ours && member.state.is_alive());
         Ok(others.map(|member| (member.node, member.addr)).collect())
     }

@@ -128,9 +128,7 @@ impl Invitations {
     async fn until_member(&self, added: &AddedMember) -> Result<(), ControllerError> {
         let handle = &self.handle;
         handle.add_member_address(added.node, added.address).await?;
-        while !(self.reachability)
-            .detect_firewall(added.node, added.address)
-            .await?
+        while !crate::detect_firewall(&self.reachability, handle, added.node, added.address).await?
         {
             sleep(CHECK_EVERY).await;
         }

@@ -5,12 +5,12 @@
 //! another node's name. The join token is replaced too, unless the caller keeps it: the removed node knows it.
 //! With a shared secret, neither changes.
 
-use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{Mutex, OwnedMutexGuard, watch},
+    sync::{Mutex, OwnedMutexGuard},
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
@@ -57,8 +57,6 @@ pub struct NodeRemoval {
     store: LocalStore,
     authorities: Arc<AuthorityRotation>,
     keys: Arc<DatagramKeys>,
-    /// Nodes that the cluster has removed, as far as this node knows.
-    removed: watch::Sender<BTreeSet<NodeId>>,
     /// Locked while this node tries to leave.
     leave_attempt: Arc<Mutex<()>>,
     /// Cancelled when the leave of this node is final.
@@ -82,7 +80,6 @@ impl NodeRemoval {
             store: LocalStore::new(&parts.store),
             authorities: Arc::new(authorities.clone()),
             keys: Arc::new(keys.clone()),
-            removed: watch::Sender::default(),
             leave_attempt: Arc::default(),
             leaving: CancellationToken::new(),
             own_removal,
@@ -295,7 +292,7 @@ impl NodeRemoval {
 
     /// Returns whether this node knows that a node was removed.
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
-        self.removed.borrow().contains(&node)
+        self.context.agent().removed_nodes.contains(node)
     }
 
     /// Follows removals in the cluster log, and stores them: a backup may lack them. If another node has removed this one, the daemon
@@ -370,10 +367,7 @@ impl NodeRemoval {
             self.own_removal.cancel();
             return Ok(());
         }
-        self.removed.send_modify(|removed| {
-            removed.insert(node);
-        });
-        self.handle.remove_member(node).await
+        self.context.agent().removed_nodes.exclude(node).await
     }
 
     /// Waits until another node has removed this one.

@@ -104,6 +104,13 @@ mod tests {
     }
 
     #[test]
+    fn code_has_the_same_name_in_logs_and_in_json() {
+        for code in [FaultCode::Seeds, FaultCode::PortNotPublished] {
+            assert_eq!(json!(code), json!(code.name()));
+        }
+    }
+
+    #[test]
     fn fault_without_a_remedy_is_sent_as_its_message() {
         let fault =
             FaultCode::MemberAddress.warning(FaultSubject::Nodes(vec![NodeId(2)]), "silent");

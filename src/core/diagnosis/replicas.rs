@@ -2,21 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aws_lc_rs::digest::{SHA256, digest};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::SilentMember;
-use crate::{
-    model::{Name, NetworkId, NodeId, TableName, printable},
-    netdb::EntryView,
-    wire::codec,
-};
-
-/// A table of a network.
-pub type TableId = (NetworkId, TableName);
-/// The hash of the owner and the value of each entry, by its key as text.
-pub type EntryHashes = BTreeMap<String, u64>;
+use crate::model::{Name, NetworkId, NodeId, TableName};
+#[doc(inline)]
+pub use crate::netdb::fingerprints::{EntryHashes, TableId, digests, hashes};
 
 /// The state of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -57,37 +49,6 @@ pub struct Verification {
     pub differences: Vec<Difference>,
     /// The members that were not compared.
     pub silent: Vec<SilentMember>,
-}
-
-/// Returns the digest of each table.
-pub fn digests(entries: &[EntryView]) -> Vec<(TableId, u64)> {
-    let mut tables = BTreeMap::<TableId, u64>::new();
-    for entry in entries {
-        let sum = tables.entry((entry.network, entry.table.clone()));
-        let sum = sum.or_default();
-        *sum = sum.wrapping_add(hash(entry));
-    }
-    tables.into_iter().collect()
-}
-
-/// Returns the hashes of the entries of one table.
-pub fn hashes(entries: &[EntryView]) -> EntryHashes {
-    let key = |entry: &EntryView| match str::from_utf8(entry.key.as_bytes()) {
-        Ok(text) if printable(text) == text => text.to_owned(),
-        Ok(_) | Err(_) => (entry.key.as_bytes().iter())
-            .map(|byte| format!("{byte:02x}"))
-            .collect(),
-    };
-    entries.iter().map(|it| (key(it), hash(it))).collect()
-}
-
-fn hash(entry: &EntryView) -> u64 {
-    let hashed = digest(
-        &SHA256,
-        &codec::encode(&(&entry.key, entry.owner, &entry.value)),
-    );
-    let start = hashed.as_ref().first_chunk().copied();
-    u64::from_be_bytes(start.unwrap_or_default())
 }
 
 /// Returns the tables that differ, each with the groups of nodes that agree. The largest group is the first.
@@ -134,7 +95,10 @@ pub fn differing_entries<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Hlc, Key, Value};
+    use crate::{
+        model::{Hlc, Key, Value},
+        netdb::EntryView,
+    };
 
     #[test]
     fn minority_is_compared_with_the_majority_of_the_nodes_that_carry_the_network() {

@@ -53,7 +53,7 @@ use weft_core::{
 use self::text::FILE_MAX;
 
 /// Default port of all protocols: "weft" on a phone keypad.
-pub const PORT: u16 = 9338;
+pub const PORT: u16 = weft_agent::address::PORT;
 
 /// Error in the configuration. No change was made.
 #[derive(Debug, thiserror::Error)]

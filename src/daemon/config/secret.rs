@@ -3,14 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use weft_core::{model::Name, wire::versions::OLDEST_WITH_SECRET};
-use weft_transport::trust::SharedSecrets;
+use weft_transport::trust::{DEFAULT_CLUSTER, SharedSecrets};
 use zeroize::Zeroizing;
 
 use super::{Config, SecretSetting, read_text};
 use crate::DaemonError;
-
-/// The name of a cluster without the setting `cluster`.
-const DEFAULT_CLUSTER: &str = "default";
 
 /// These settings from one source. `None` leaves a setting to the next source.
 #[derive(Debug, Default)]

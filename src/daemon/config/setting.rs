@@ -8,6 +8,8 @@ use std::{
 };
 
 use serde::{Deserialize, Deserializer, de};
+pub use weft_agent::address::AdvertisedName;
+use weft_agent::address::{HostPort, InvalidAddress, OwnAddress, parse_listen};
 use weft_core::{
     model::parse_duration,
     wire::versions::{NEWEST, OLDEST},
@@ -62,13 +64,13 @@ pub enum SettingError {
         words: &'static str,
     },
     /// Not an address to listen on.
-    #[error("invalid address {0:?}: expected IP:PORT, IP or :PORT")]
+    #[error("{}", InvalidAddress::Listen(.0.clone()))]
     Listen(String),
     /// Not an address with a port.
     #[error("invalid address {0:?}: expected IP:PORT or :PORT")]
     HttpListen(String),
     /// Not a host with an optional port.
-    #[error("invalid address {0:?}: expected HOST or HOST:PORT")]
+    #[error("{}", InvalidAddress::Seed(.0.clone()))]
     Seed(String),
     /// Not the address of a DNS server.
     #[error("invalid DNS server {0:?}: expected IP or IP:PORT")]
@@ -89,9 +91,7 @@ pub enum SettingError {
     #[error("unsupported wire protocol version {0:?}: expected {OLDEST} to {NEWEST}")]
     WireVersion(String),
     /// Not an address that other nodes can reach.
-    #[error(
-        "{0:?} cannot be reached by other nodes: expected an address or a host name, with or without :PORT, not unspecified or multicast"
-    )]
+    #[error("{}", InvalidAddress::Advertise(.0.clone()))]
     Advertise(String),
 }
 
@@ -153,6 +153,10 @@ impl FromStr for Listen {
     }
 }
 
+fn listen(text: &str, default: SocketAddr) -> Result<SocketAddr, SettingError> {
+    parse_listen(text, default).map_err(|_invalid| SettingError::Listen(text.to_owned()))
+}
+
 /// Address of the DNS server. Without an address: all IPv4 addresses of the host; without a port: 53.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DnsListen(pub SocketAddr);
@@ -180,19 +184,6 @@ impl FromStr for HttpListen {
     }
 }
 
-/// Parses `IP:PORT`, `IP`, `:PORT` or `*:PORT`.
-fn listen(text: &str, default: SocketAddr) -> Result<SocketAddr, SettingError> {
-    let port = || {
-        let port = text.strip_prefix('*').unwrap_or(text).strip_prefix(':')?;
-        Some(SocketAddr::new(default.ip(), port.parse().ok()?))
-    };
-    let with_port = text.parse().ok();
-    with_port
-        .or_else(|| Some(SocketAddr::new(text.parse().ok()?, default.port())))
-        .or_else(port)
-        .ok_or_else(|| SettingError::Listen(text.to_owned()))
-}
-
 /// Address to advertise. Without a port, the listening port applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Advertise {
@@ -213,29 +204,11 @@ impl FromStr for Advertise {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        let invalid = || SettingError::Advertise(text.to_owned());
-        let advertise = match (text.parse::<IpAddr>(), text.parse::<SocketAddr>()) {
-            (Ok(ip), _) => Self { ip, port: None },
-            (Err(_), Ok(address)) => Self {
-                ip: address.ip(),
-                port: Some(address.port()),
-            },
-            (Err(_), Err(_)) => return Err(invalid()),
-        };
-        if advertise.ip.is_unspecified() || advertise.ip.is_multicast() {
-            return Err(invalid());
+        match text.parse()? {
+            AdvertiseSetting::Address(address) => Ok(address),
+            AdvertiseSetting::Name(_) => Err(SettingError::Advertise(text.to_owned())),
         }
-        Ok(advertise)
     }
-}
-
-/// A DNS name of the advertised address.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AdvertisedName {
-    /// The name.
-    pub host: String,
-    /// The port; `None` for the one that the node listens on.
-    pub port: Option<u16>,
 }
 
 /// The value of the setting `advertise`.
@@ -247,26 +220,23 @@ pub enum AdvertiseSetting {
     Name(AdvertisedName),
 }
 
+#[doc(hidden)]
+impl From<OwnAddress> for AdvertiseSetting {
+    fn from(own: OwnAddress) -> Self {
+        match own {
+            OwnAddress::Fixed { ip, port } => Self::Address(Advertise { ip, port }),
+            OwnAddress::Name(name) => Self::Name(name),
+        }
+    }
+}
+
 impl FromStr for AdvertiseSetting {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        text.parse().map(Self::Address).or_else(|invalid| {
-            let Ok(Seed { host, port }) = text.parse() else {
-                return Err(invalid);
-            };
-            // The last label of a name is not a number. So a mistyped address stays an error.
-            let last = host
-                .trim_end_matches('.')
-                .rsplit('.')
-                .next()
-                .unwrap_or_default();
-            if host.contains(':') || last.chars().all(|c| c.is_ascii_digit()) {
-                return Err(invalid);
-            }
-            let port = text.contains(':').then_some(port);
-            Ok(Self::Name(AdvertisedName { host, port }))
-        })
+        let own = text.parse::<OwnAddress>();
+        own.map(Self::from)
+            .map_err(|_invalid| SettingError::Advertise(text.to_owned()))
     }
 }
 
@@ -398,6 +368,19 @@ impl Seed {
         Some(SocketAddr::new(self.host.parse().ok()?, self.port))
     }
 
+    #[doc(hidden)]
+    pub fn of(HostPort { host, port }: HostPort) -> Self {
+        Self { host, port }
+    }
+
+    #[doc(hidden)]
+    pub fn host_port(&self) -> HostPort {
+        HostPort {
+            host: self.host.clone(),
+            port: self.port,
+        }
+    }
+
     /// Resolves the host name. This call blocks.
     pub fn resolve(&self) -> std::io::Result<Vec<SocketAddr>> {
         weft_lookup::lookup_blocking(&self.host, self.port)
@@ -408,43 +391,16 @@ impl FromStr for Seed {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        let invalid = || SettingError::Seed(text.to_owned());
-        let in_brackets = text
-            .strip_prefix('[')
-            .and_then(|rest| rest.strip_suffix(']'));
-        let text = in_brackets
-            .filter(|inner| inner.parse::<Ipv6Addr>().is_ok())
-            .unwrap_or(text);
-        if let Ok(address) = text.parse::<SocketAddr>() {
-            return Ok(Self {
-                host: address.ip().to_string(),
-                port: address.port(),
-            });
-        }
-        let (host, port) = match text.rsplit_once(':') {
-            Some(_) if text.parse::<IpAddr>().is_ok() => (text, PORT),
-            Some((host, port)) => (host, port.parse().map_err(|_no_port| invalid())?),
-            None => (text, PORT),
-        };
-        let is_ip = host.parse::<IpAddr>().is_ok();
-        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-        if host.is_empty() || port == 0 || !(is_ip || host.chars().all(fits)) {
-            return Err(invalid());
-        }
-        Ok(Self {
-            host: host.to_owned(),
-            port,
-        })
+        let address = text
+            .parse()
+            .map_err(|_invalid| SettingError::Seed(text.to_owned()))?;
+        Ok(Self::of(address))
     }
 }
 
 impl fmt::Display for Seed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
+        self.host_port().fmt(f)
     }
 }
 

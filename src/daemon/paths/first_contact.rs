@@ -111,7 +111,14 @@ async fn detect_firewall(
         .into_iter()
         .filter(|member| seeds.contains(&member.addr))
         .take(ASKED_MAX)
-        .map(|member| (controller.reachability).detect_firewall(member.node, member.addr))
+        .map(|member| {
+            weft_controller::detect_firewall(
+                &controller.reachability,
+                handle,
+                member.node,
+                member.addr,
+            )
+        })
         .collect();
     while answers.next().await.transpose()? == Some(false) {}
     Ok(())

@@ -15,6 +15,7 @@ use std::{
 };
 
 use tokio::time::sleep;
+use weft_agent::address::Advertised;
 use weft_controller::{Faults, PeerReachability};
 use weft_core::{
     membership::{MemberStatus, MemberUpdate},
@@ -26,7 +27,6 @@ use weft_driver::Overlay;
 use weft_transport::{Handle, Stopped, host_address::is_own, listen_in_tunnels};
 
 use crate::{
-    address::Advertised,
     config::{Config, RelayMode},
     drivers::namespaces,
 };

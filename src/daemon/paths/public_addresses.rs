@@ -5,14 +5,13 @@
 use std::{collections::BTreeSet, convert::Infallible, net::SocketAddr, time::Duration};
 
 use tokio::time::sleep;
+use weft_agent::address::{Advertised, default_source};
 use weft_core::{
     model::{NetworkId, NodeId},
     paths::{LISTED_MAX, is_public},
     tables::{PATHS, PUBLIC_ADDRESSES},
 };
 use weft_transport::{Handle, PutError, Stopped, host_address::host_addresses};
-
-use crate::address::{Advertised, default_source};
 
 /// Interval at which the interfaces are read, and a failed write is repeated.
 const READ_EVERY: Duration = Duration::from_secs(30);
@@ -76,7 +75,7 @@ fn own_addresses(advertised: Advertised, observed: BTreeSet<SocketAddr>) -> Vec<
     local.retain(|ip| ip.is_ipv4() || advertised.listening().is_ipv6());
     local.sort_by_cached_key(|ip| default_source(*ip) != Some(*ip));
     let local = local.into_iter().map(|ip| SocketAddr::new(ip, port));
-    let local = local.filter(|address| advertised.reaches_this_daemon(*address));
+    let local = local.filter(|address| advertised.reaches_this_node(*address));
     let mut seen = BTreeSet::from([advertised.address]);
     let all = observed.into_iter().chain(local);
     let public = all.filter(|address| is_public(address.ip()) && seen.insert(*address));

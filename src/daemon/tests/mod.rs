@@ -29,7 +29,7 @@ use super::{
 use crate::config::{
     Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
 };
-use crate::{StartOptions, threads::ProtocolThreads};
+use crate::{StartOptions, start_threads};
 
 /// A node with its own directory.
 struct Node {
@@ -87,7 +87,7 @@ impl Node {
             sockets,
             listeners,
             &config,
-            StartOptions::new(ProtocolThreads::start()?),
+            StartOptions::new(start_threads()?),
             &progress,
         ))
         .await?;

@@ -23,7 +23,7 @@ pub enum Severity {
 }
 
 /// The kind of a fault. The status lists faults in this order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultCode {
     /// A member runs, but does not respond at its advertised address.
@@ -175,6 +175,18 @@ impl FaultCode {
             command: None,
             separator: "",
         }
+    }
+
+    /// Returns its name in logs and in JSON.
+    pub fn name(self) -> String {
+        let mut name = String::new();
+        for letter in format!("{self:?}").chars() {
+            if letter.is_ascii_uppercase() && !name.is_empty() {
+                name.push('_');
+            }
+            name.push(letter.to_ascii_lowercase());
+        }
+        name
     }
 
     /// Returns whether the status lists the fault among the warnings of the data plane, instead of those of the node.

@@ -8,7 +8,6 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use nix::time::ClockId;
 use rand::{
     SeedableRng, TryRng,
     rngs::{StdRng, SysRng},
@@ -23,31 +22,54 @@ pub const EARLIEST: UnixMillis = UnixMillis(1_767_225_600_000);
 /// See [`set_step`].
 static STEP_MS: AtomicI64 = AtomicI64::new(0);
 
-/// The monotonic clock and the wall clock of this process.
+/// The monotonic clock of the runtime, and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    start: std::time::Instant,
+    start: tokio::time::Instant,
+    /// The wall clock at the start, if it follows the monotonic clock instead of that of the host.
+    virtual_wall: Option<UnixMillis>,
 }
 
 impl Clock {
     /// Starts the monotonic clock.
     pub fn start() -> Self {
-        #[expect(clippy::disallowed_methods, reason = "this is the clock")]
-        let start = std::time::Instant::now();
-        Self { start }
+        Self {
+            start: tokio::time::Instant::now(),
+            virtual_wall: None,
+        }
+    }
+
+    /// Starts a clock that reads no time of the host if the clock of the runtime is paused.
+    #[doc(hidden)]
+    pub fn start_virtual(wall: UnixMillis) -> Self {
+        Self {
+            virtual_wall: Some(wall),
+            ..Self::start()
+        }
     }
 
     /// Reads both clocks.
     pub fn now(&self) -> Now {
+        let elapsed = self.start.elapsed();
+        let advanced = |start: UnixMillis| UnixMillis(start.0 + elapsed.as_millis() as u64);
         Now {
-            instant: Instant::from_start(self.start.elapsed()),
-            wall: wall(),
+            instant: Instant::from_start(elapsed),
+            wall: self.virtual_wall.map_or_else(wall, advanced),
+        }
+    }
+
+    /// As [`next_tick`]. A virtual clock counts the periods from its own start.
+    #[doc(hidden)]
+    pub async fn next_tick(self, period: Duration) {
+        match self.virtual_wall {
+            Some(_) => next_multiple(self.start, period).await,
+            None => next_tick(period).await,
         }
     }
 
     /// Converts an instant of this clock to one of tokio.
     pub(super) fn to_tokio(self, instant: Instant) -> tokio::time::Instant {
-        tokio::time::Instant::from_std(self.start + instant.since_start())
+        self.start + instant.since_start()
     }
 }
 
@@ -55,12 +77,8 @@ impl Clock {
 #[doc(hidden)]
 pub fn boot_time() -> tokio::time::Instant {
     static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
-    // In this order, a pause between the calls gives too small a difference, which is ignored.
-    let clocks = [ClockId::CLOCK_BOOTTIME, ClockId::CLOCK_MONOTONIC];
-    if let [Ok(boot), Ok(monotonic)] = clocks.map(|clock| clock.now().map(Duration::from)) {
-        let suspended = boot.saturating_sub(monotonic).as_millis() as u64;
-        SUSPENDED_MS.fetch_max(suspended, Ordering::Relaxed);
-    }
+    let suspended = crate::os::uncounted_suspend().as_millis() as u64;
+    SUSPENDED_MS.fetch_max(suspended, Ordering::Relaxed);
     tokio::time::Instant::now() + Duration::from_millis(SUSPENDED_MS.load(Ordering::Relaxed))
 }
 
@@ -103,7 +121,11 @@ pub fn entropy() -> StdRng {
 /// Sleeps until the next multiple of `period`. Tasks that poll this way wake up the process together, not one after the other.
 pub async fn next_tick(period: Duration) {
     static START: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);
-    let (start, now) = (*START, tokio::time::Instant::now());
+    next_multiple(*START, period).await;
+}
+
+async fn next_multiple(start: tokio::time::Instant, period: Duration) {
+    let now = tokio::time::Instant::now();
     let passed = (now - start).as_nanos() % period.as_nanos().max(1);
     tokio::time::sleep_until(now + (period - Duration::from_nanos_u128(passed))).await;
 }

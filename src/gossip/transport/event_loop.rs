@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
     io,
     net::SocketAddr,
     sync::{
@@ -17,7 +18,6 @@ use std::{
 
 use bytes::Bytes;
 use tokio::{
-    net::UdpSocket,
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
 };
@@ -25,10 +25,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     clock::Clock,
+    conditions::WaitingConditions,
     handle::{self, Handle, LoopCommand, SyncStates},
     path_sockets::{PathDatagram, PathSockets},
-    reply_sources::ReplySources,
-    sockets::tunnel_address,
+    sockets::{DatagramSocket, tunnel_address},
     stale::StaleWork,
     streams::{Dialer, Service, StreamError},
     waiting_reads::{ReadSource, WaitingRead, WaitingReads},
@@ -72,8 +72,7 @@ type Called = (CallId, Result<Bytes, StreamError>);
 pub(super) struct EventLoop {
     node: Node,
     clock: Clock,
-    socket: Arc<UdpSocket>,
-    reply_sources: ReplySources,
+    socket: Box<dyn DatagramSocket>,
     dialer: Dialer,
     commands: mpsc::Receiver<LoopCommand>,
     calls: JoinSet<Called>,
@@ -94,6 +93,7 @@ pub(super) struct EventLoop {
     unknown_keys: watch::Sender<u64>,
     duplicates: watch::Sender<Option<SocketAddr>>,
     reads: WaitingReads,
+    conditions: WaitingConditions,
     /// Reads that had no answer when they were sent. They do not wake the loop.
     new_reads: mpsc::Receiver<WaitingRead>,
     /// No datagram is sent before this time, because more writes follow.
@@ -104,8 +104,12 @@ pub(super) struct EventLoop {
 
 impl EventLoop {
     /// Creates the loop and a handle to it.
-    pub(super) fn new(config: NodeConfig, socket: UdpSocket, dialer: Dialer) -> (Self, Handle) {
-        let clock = Clock::start();
+    pub(super) fn new(
+        config: NodeConfig,
+        socket: Box<dyn DatagramSocket>,
+        dialer: Dialer,
+        clock: Clock,
+    ) -> (Self, Handle) {
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
         let (members, members_seen) = watch::channel(0);
         let listening = socket.local_addr().ok();
@@ -130,12 +134,12 @@ impl EventLoop {
             duplicates,
             unknown_keys,
             reads: WaitingReads::default(),
+            conditions: WaitingConditions::default(),
             new_reads,
             deferred_until: None,
             node,
             clock,
-            reply_sources: ReplySources::new(&socket),
-            socket: Arc::new(socket),
+            socket,
             dialer,
             commands,
             calls: JoinSet::new(),
@@ -180,6 +184,7 @@ impl EventLoop {
         let mut received_at = tokio::time::Instant::now();
         loop {
             self.flush().await;
+            let checked_until = self.conditions.check(&self.node, &self.clock);
             let is_behind = self.node.backlog() > 0 || !self.commands.is_empty();
             if is_behind {
                 // Only then does the runtime notice that the socket is readable.
@@ -189,7 +194,8 @@ impl EventLoop {
                 .node
                 .poll_timeout()
                 .into_iter()
-                .chain(self.deferred_until);
+                .chain(self.deferred_until)
+                .chain(checked_until);
             let deadline = deadlines.min().map(|at| self.clock.to_tokio(at));
             let sleep = async {
                 match deadline.into_iter().chain(paused_until).min() {
@@ -214,7 +220,7 @@ impl EventLoop {
                 Some(first) = self.commands.recv() => command = Some(first),
                 Some(datagram) = self.path_sockets.next() => self.receive_on_path(&datagram),
                 () = std::future::ready(()), if is_behind => {}
-                _readable = self.socket.readable(), if paused_until.is_none() => {}
+                () = poll_fn(|context| self.socket.poll_readable(context)), if paused_until.is_none() => {}
                 () = sleep => {}
             }
             let now = tokio::time::Instant::now();
@@ -271,6 +277,7 @@ impl EventLoop {
                 self.show_synced();
             }
             LoopCommand::Read(read) => self.with_reads(|reads, source| reads.add(source, read)),
+            LoopCommand::Until(condition) => self.conditions.add(condition),
             LoopCommand::Await {
                 version,
                 limit,
@@ -310,12 +317,11 @@ impl EventLoop {
             self.receive_on_path(&datagram);
         }
         for count in 0..DATAGRAMS_MAX {
-            match self.reply_sources.try_receive(&self.socket, buffer) {
-                Ok(arrival) => {
-                    let from = arrival.source;
-                    let is_authentic = self.receive(from, &buffer[..arrival.length]);
+            match self.socket.try_receive(buffer) {
+                Ok((length, from)) => {
+                    let is_authentic = self.receive(from, &buffer[..length]);
                     if is_authentic && !is_in_tunnel(from) {
-                        self.reply_sources.record(&arrival);
+                        self.socket.confirm_sender();
                         if let Some(link) = self.dialer.private_link() {
                             link.record_answer(from.ip());
                         }
@@ -460,14 +466,16 @@ impl EventLoop {
         while self.deferred_until.is_none()
             && let Some(transmit) = self.node.poll_transmit()
         {
-            let tunnel = (self.path_sockets.tunnel()).filter(|_| is_in_tunnel(transmit.to));
-            let socket = tunnel.unwrap_or(&self.socket);
-            if self.dialer.admit_datagram(transmit.to)
-                && let Err(error) = (self.reply_sources)
-                    .send(socket, &transmit.datagram, transmit.to)
-                    .await
-            {
-                tracing::trace!(to = %transmit.to, %error, "datagram not sent");
+            let (to, datagram) = (transmit.to, &transmit.datagram);
+            if !self.dialer.admit_datagram(to) {
+                continue;
+            }
+            let sent = match self.path_sockets.tunnel().filter(|_| is_in_tunnel(to)) {
+                Some(tunnel) => tunnel.send_to(datagram, to).await,
+                None => poll_fn(|context| self.socket.poll_send(context, datagram, to)).await,
+            };
+            if let Err(error) = sent {
+                tracing::trace!(%to, %error, "datagram not sent");
             }
         }
         while self.calls.len() < CALLS_MAX

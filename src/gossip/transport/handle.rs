@@ -13,7 +13,9 @@ use std::{
 use futures_util::future::try_join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher};
+use super::{
+    conditions::WaitingCondition, stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher,
+};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent},
     model::{Hlc, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
@@ -23,9 +25,6 @@ use crate::core::{
     watch::{EntryScope, WatchFilter},
     wire::keyring::Keyring,
 };
-
-/// Interval at which a request checks a state of the node for which it waits.
-const CHECK_EVERY: Duration = Duration::from_millis(5);
 
 /// A function that the loop calls with the node.
 pub(super) type Task = Box<dyn FnOnce(&mut Node, Now) + Send>;
@@ -42,6 +41,8 @@ pub(super) enum LoopCommand {
     UpdateAttachments(Task),
     /// Waits for changes.
     Read(WaitingRead),
+    /// Waits for a state of the node.
+    Until(WaitingCondition),
     /// Waits until every live member of the network has applied a write.
     Await {
         version: WriteId,
@@ -189,7 +190,10 @@ impl Handle {
             });
             match prepared.await? {
                 Some(written) => return Ok(written?),
-                None => tokio::time::sleep(CHECK_EVERY).await,
+                None => {
+                    self.until(|node, now| !node.awaits_clock_answers(now))
+                        .await?;
+                }
             }
         }
     }
@@ -383,20 +387,15 @@ impl Handle {
     /// database limits that time for each member.
     #[doc(hidden)]
     pub async fn until_caught_up(&self, network: Option<NetworkId>) -> Result<(), Stopped> {
-        let mut called = None;
-        loop {
-            let pending = self.ask(move |node, now| {
-                let called = called.unwrap_or(now.instant);
-                node.netdb()
-                    .is_catching_up(network, called)
-                    .then_some(called)
-            });
-            called = pending.await?;
-            if called.is_none() {
-                return Ok(());
-            }
-            tokio::time::sleep(CHECK_EVERY).await;
-        }
+        let pending = self.ask(move |node, now| {
+            let is_pending = node.netdb().is_catching_up(network, now.instant);
+            is_pending.then_some(now.instant)
+        });
+        let Some(called) = pending.await? else {
+            return Ok(());
+        };
+        self.until(move |node, _| !node.netdb().is_catching_up(network, called))
+            .await
     }
 
     /// Returns a receiver for the synchronisation state of each attached network.
@@ -427,6 +426,16 @@ impl Handle {
         self.ask(move |node, _| {
             node.set_earlier_search(searched);
             node.carry_listed_networks();
+            node.hold_without_limit();
+        })
+        .await
+    }
+
+    /// As [`Self::begin_start`], for a node that carries only the built-in network.
+    #[doc(hidden)]
+    pub async fn begin_start_without_networks(&self) -> Result<(), Stopped> {
+        self.ask(move |node, _| {
+            node.carry_only_built_in();
             node.hold_without_limit();
         })
         .await

@@ -6,7 +6,8 @@ use std::{
 };
 
 use ipnet::IpNet;
-use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags, sys::socket::SockaddrStorage};
+
+use crate::os::interface_addresses;
 
 /// Names of interfaces that container engines and hypervisors create, by their beginning.
 const VIRTUAL: [&str; 10] = [
@@ -37,35 +38,29 @@ pub fn is_own(address: IpAddr) -> bool {
 /// Returns `false` if the interface with an address is down, or has no carrier.
 #[doc(hidden)]
 pub fn has_link(address: IpAddr) -> bool {
-    let mut interfaces = getifaddrs().into_iter().flatten();
-    let found = interfaces.find(|interface| interface.address.and_then(ip_of) == Some(address));
-    found.is_none_or(|interface| interface.flags.contains(InterfaceFlags::IFF_RUNNING))
+    let mut interfaces = interface_addresses().into_iter().flatten();
+    let found = interfaces.find(|found| found.net.addr() == address);
+    found.is_none_or(|found| found.has_carrier)
 }
 
 /// Lists the addresses at which other hosts may reach this one, with their interfaces. Addresses for containers are omitted.
 #[doc(hidden)]
 pub fn host_addresses() -> Vec<(IpNet, String)> {
-    let Ok(interfaces) = getifaddrs() else {
+    let Ok(interfaces) = interface_addresses() else {
         return Vec::new();
     };
     let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
     };
-    let addresses = interfaces.filter_map(|interface| {
-        let ip = ip_of(interface.address?)?;
-        let net = IpNet::with_netmask(ip, ip_of(interface.netmask?)?).ok()?;
-        let name = interface.interface_name;
-        let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
-        let is_up = interface.flags.contains(InterfaceFlags::IFF_UP);
-        (is_up && !is_virtual && is_usable(&ip)).then_some((net, name))
+    let addresses = interfaces.into_iter().filter_map(|found| {
+        let is_virtual = VIRTUAL
+            .iter()
+            .any(|prefix| found.interface.starts_with(prefix));
+        let is_listed = found.is_up && !is_virtual && is_usable(&found.net.addr());
+        is_listed.then_some((found.net, found.interface))
     });
     addresses.collect()
-}
-
-fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-    v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
 }
 
 #[cfg(test)]

@@ -3,15 +3,16 @@
 use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    task::{Context, Poll},
 };
 
-use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
 use crate::{
     core::{model::NodeId, paths::wireguard_address},
     host_address::is_own,
+    os,
     streams::segments::{SEGMENT_MAX, limit_segments},
 };
 
@@ -22,7 +23,7 @@ const BACKLOG: i32 = 1024;
 
 /// Size of each buffer of the UDP socket in bytes. The kernel doubles it, and then stores about 1,800 full datagrams: those that arrive
 /// while the daemon waits for a processor, and those that wait for the ARP reply of a failed host.
-const UDP_BUFFER: usize = 2 << 20;
+pub(crate) const UDP_BUFFER: usize = 2 << 20;
 
 /// Maximum number of attempts to find a port that is free for both protocols.
 const TRIES: usize = 32;
@@ -66,6 +67,34 @@ impl BindError {
     }
 }
 
+/// Carries the datagrams of a node: a UDP socket, or a replacement.
+#[doc(hidden)]
+pub trait DatagramSocket: Send + 'static {
+    fn local_addr(&self) -> io::Result<SocketAddr>;
+
+    /// Ready when [`Self::try_receive`] may have a datagram or an error.
+    fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<()>;
+
+    /// Reads a datagram without waiting, and returns its length and its source. Fails with `WouldBlock` if there is none.
+    fn try_receive(&mut self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
+
+    /// Called if the last received datagram is from a member.
+    fn confirm_sender(&mut self) {}
+
+    fn poll_send(
+        &mut self,
+        context: &mut Context<'_>,
+        datagram: &[u8],
+        to: SocketAddr,
+    ) -> Poll<io::Result<usize>>;
+}
+
+/// Wraps the UDP socket of [`Sockets`].
+#[doc(hidden)]
+pub fn datagram_socket(socket: UdpSocket) -> Box<dyn DatagramSocket> {
+    Box::new(os::HostSocket::new(socket))
+}
+
 /// The bound sockets.
 #[derive(Debug)]
 pub struct Sockets {
@@ -81,7 +110,7 @@ impl Sockets {
     /// Binds both sockets to `listen`. Port 0 selects a port that is free for both. The address `::` includes IPv4, and on a host
     /// without IPv6 it is the same as `0.0.0.0`.
     ///
-    /// At boot, the host may not have the address yet. The sockets work as soon as it exists.
+    /// At boot, the host may not have the address yet. On Linux, the sockets work as soon as it exists.
     pub fn bind(listen: SocketAddr) -> Result<Self, BindError> {
         bind_with(listen, Self::bind_to)
     }
@@ -155,31 +184,23 @@ fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
 
 pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = open(addr, Type::DGRAM)?;
-    // Without `CAP_NET_ADMIN`, `net.core.rmem_max` and `wmem_max` limit the sizes.
-    if setsockopt(&socket, sockopt::RcvBufForce, &UDP_BUFFER).is_err() {
-        socket.set_recv_buffer_size(UDP_BUFFER)?;
-    }
-    if setsockopt(&socket, sockopt::SndBufForce, &UDP_BUFFER).is_err() {
-        socket.set_send_buffer_size(UDP_BUFFER)?;
-    }
+    os::set_buffer_sizes(&socket, UDP_BUFFER)?;
     UdpSocket::from_std(socket.into())
 }
 
 pub(crate) fn open(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(addr), kind.nonblocking(), None)?;
+    let socket = Socket::new(Domain::for_address(addr), kind, None)?;
+    socket.set_nonblocking(true)?;
     if addr.ip() == ANY {
         // Accept IPv4, too, whatever `net.ipv6.bindv6only` is.
         socket.set_only_v6(false)?;
     }
-    if kind == Type::STREAM {
-        // As tokio does: a restarted daemon can bind the port while old connections are closing.
+    if kind == Type::STREAM && cfg!(unix) {
+        // As tokio does: a restarted daemon can bind the port while old connections are closing. On Windows, that works anyway, and
+        // the option would let another program take the port.
         socket.set_reuse_address(true)?;
     }
-    let bound_early = match addr {
-        SocketAddr::V4(_) => socket.set_freebind_v4(true),
-        SocketAddr::V6(_) => socket.set_freebind_v6(true),
-    };
-    if let Err(error) = bound_early {
+    if let Err(error) = os::allow_missing_address(&socket, addr) {
         tracing::debug!(%error, "this kernel only binds addresses that exist");
     }
     socket.bind(&addr.into())?;
@@ -188,9 +209,7 @@ pub(crate) fn open(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
 
 /// Returns whether the host has no IPv6: the kernel lacks it, or it is disabled.
 fn lacks_ipv6(error: &io::Error) -> bool {
-    /// `EAFNOSUPPORT` (errno(3)).
-    const NO_SUCH_FAMILY: i32 = 97;
-    error.raw_os_error() == Some(NO_SUCH_FAMILY) || error.kind() == io::ErrorKind::AddrNotAvailable
+    os::is_unknown_family(error) || error.kind() == io::ErrorKind::AddrNotAvailable
 }
 
 #[cfg(test)]
@@ -205,18 +224,6 @@ mod tests {
             sockets.udp.local_addr().unwrap(),
             sockets.tcp.local_addr().unwrap()
         );
-    }
-
-    #[tokio::test]
-    async fn udp_buffer_is_as_large_as_the_host_allows() {
-        let allowed = std::fs::read_to_string("/proc/sys/net/core/rmem_max");
-        // The file is missing in some network namespaces. This is the kernel's default.
-        let allowed: usize = allowed.map_or(212_992, |text| text.trim().parse().unwrap());
-
-        let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-
-        let size = socket2::SockRef::from(&sockets.udp).recv_buffer_size();
-        assert!(size.unwrap() >= 2 * allowed.min(UDP_BUFFER));
     }
 
     #[tokio::test]
@@ -235,18 +242,6 @@ mod tests {
         assert_eq!(from.ip().to_canonical(), to.ip());
         assert_eq!((answered.unwrap(), &read), (4, b"pong"));
         tokio::net::TcpStream::connect(to).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn address_that_does_not_exist_yet_is_accepted() {
-        for documentation in ["192.0.2.1:0", "[2001:db8::1]:0"] {
-            let listen: SocketAddr = documentation.parse().unwrap();
-
-            let sockets = Sockets::bind(listen).unwrap();
-
-            assert_eq!(sockets.addr.ip(), listen.ip());
-            assert_eq!(sockets.udp.local_addr().unwrap(), sockets.addr);
-        }
     }
 
     #[tokio::test]

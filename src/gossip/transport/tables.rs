@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use super::{Handle, PutError, Stopped, Watcher, WatcherEvent};
 use crate::core::{
-    model::{Key, Labels, Name, NetworkId, NodeId, TableEntry},
+    model::{Instant, Key, Labels, Name, NetworkId, NodeId, TableEntry},
     netdb::{EntryChange, EntryChangeKind, EntryView, PutMode, RemovalReason, SyncState},
+    node::Node,
     tables::{LABELS, NETWORKS, NODES, Row, RowError, Table, TableKey, TableRecord},
     watch::RevisedChange,
 };
@@ -118,6 +119,22 @@ impl Handle {
             let labels = read_all(LABELS, get(LABELS.as_str(), LABELS.key(&of)).as_slice()).pop();
             let labels = labels.map(|row| row.record.labels).unwrap_or_default();
             Some((own.record.name, labels))
+        })
+        .await
+    }
+
+    /// Waits until a key has a record in a table of the cluster scope, or until `gives_up`: see [`Self::until`].
+    #[doc(hidden)]
+    pub async fn until_record<K: TableKey + 'static, V: TableRecord + 'static>(
+        &self,
+        table: Table<K, V>,
+        key: K,
+        gives_up: impl Fn(&Node, Instant) -> bool + Send + 'static,
+    ) -> Result<(), Stopped> {
+        let (name, key) = (table.as_str(), table.key(&key));
+        self.until(move |node, now| {
+            let entry = node.netdb().get(NetworkId::CLUSTER, name, key.as_bytes());
+            entry.is_some_and(|entry| table.read(&entry).is_ok()) || gives_up(node, now)
         })
         .await
     }

@@ -53,7 +53,7 @@ use self::{
 };
 use crate::{
     LabError,
-    cluster::{LabCluster, NodeSlot},
+    cluster::{LabCluster, NodeSlot, recovery::VOTERS},
     compose,
     conditions::{LoadMeter, ProgramBuild},
     error::ToolFailure,
@@ -111,7 +111,7 @@ pub async fn run(
     program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), LabError> {
-    run_with(output, args, Some(ChaosTrust::Tokens), program, isolated).await
+    run_with(output, args, Some(ChaosTrust::Tokens), 0, program, isolated).await
 }
 
 /// How the local nodes form their cluster.
@@ -124,6 +124,17 @@ pub enum ChaosTrust {
 }
 
 impl ChaosTrust {
+    /// Returns an error if too few nodes remain for the checks that need a daemon.
+    fn check_daemons(self, nodes: u8, light_nodes: u8) -> Result<(), LabError> {
+        let needed = usize::from(light_nodes) + if self == Self::Secret { 1 } else { VOTERS };
+        if light_nodes > 0 && usize::from(nodes) < needed {
+            return Err(LabError::Usage(format!(
+                "--light {light_nodes} needs --nodes {needed} or more: {VOTERS} nodes must be daemons, or one with --secret"
+            )));
+        }
+        Ok(())
+    }
+
     /// The files, programs and commands of a user may need tokens.
     fn of_seed(seed: u64, args: &ChaosOptions) -> Self {
         let is_plain = args.compose.is_none()
@@ -139,12 +150,13 @@ impl ChaosTrust {
     }
 }
 
-/// As [`run`]. Without `trust`, the seed chooses it.
+/// As [`run`]. Without `trust`, the seed chooses it. The last `light_nodes` of the nodes run the library `weft-gossip`.
 #[doc(hidden)]
 pub async fn run_with(
     output: Output,
     args: ChaosOptions,
     trust: Option<ChaosTrust>,
+    light_nodes: u8,
     program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), LabError> {
@@ -166,7 +178,10 @@ pub async fn run_with(
     let seed = args
         .seed
         .unwrap_or_else(|| rand::RngExt::random_range(&mut clock::entropy(), 0..1_000_000));
-    let trust = trust.unwrap_or_else(|| ChaosTrust::of_seed(seed, &args));
+    let trust = trust
+        .or((light_nodes > 0).then_some(ChaosTrust::SecretWithAllocator))
+        .unwrap_or_else(|| ChaosTrust::of_seed(seed, &args));
+    trust.check_daemons(args.nodes, light_nodes)?;
     let has_secret = trust != ChaosTrust::Tokens;
     if has_secret {
         let defaults = NodeSettings::new(BTreeMap::new()).map_err(anyhow::Error::from)?;
@@ -184,6 +199,7 @@ pub async fn run_with(
         has_clients: args.command.is_empty(),
         has_secret,
         has_allocator: trust != ChaosTrust::Secret,
+        light_nodes: light_nodes.into(),
         settings: shown_settings,
         ..ChaosReport::default()
     };
@@ -307,6 +323,7 @@ async fn open_cluster(
         if report.has_allocator {
             cluster.use_allocator();
         }
+        cluster.use_light_nodes(report.light_nodes)?;
     }
     Ok(cluster)
 }
@@ -357,10 +374,12 @@ async fn test(
         None => rounds(args, limits, report.seed),
     };
     let nat = report.nat.describe().map(|nat| format!(" ({nat})"));
+    let light =
+        (report.light_nodes > 0).then(|| format!(" (the last {} are light)", report.light_nodes));
     output.print_line(&format!(
         "{} nodes{}, seed {}",
         report.nodes.len(),
-        nat.unwrap_or_default(),
+        nat.or(light).unwrap_or_default(),
         report.seed
     ))?;
 
@@ -450,6 +469,9 @@ fn repeat(args: &ChaosOptions, project: Option<&str>, report: &ChaosReport) -> S
         None if report.has_secret => format!("weft chaos --nodes {} --secret", args.nodes),
         None => format!("weft chaos --nodes {}", args.nodes),
     };
+    if report.light_nodes > 0 {
+        line += &format!(" --light {}", report.light_nodes);
+    }
     if !report.nat.is_empty() {
         line += &format!(" --nat {}", report.nat.numbers());
     }

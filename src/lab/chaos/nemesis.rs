@@ -146,6 +146,14 @@ impl<'a> Nemesis<'a> {
                 "the clock of {name} is not stepped: its daemon is starting, or older than 0.4.0"
             ));
         }
+        if self.cluster.is_light(node) {
+            let needs_daemon = matches!(
+                kind,
+                FaultKind::FullDisk | FaultKind::Upgrade | FaultKind::Rollback
+            );
+            return needs_daemon
+                .then(|| format!("{name} does not get \"{kind}\": it is a light node"));
+        }
         (kind == FaultKind::LoseDisk && self.cluster.has_allocator() && self.next_public(node).is_none()).then(|| {
             format!("{name} keeps its disk: all other nodes are behind NAT, so a new node could not join")
         })
@@ -178,6 +186,11 @@ impl<'a> Nemesis<'a> {
             self.change_program(fault, &mut report)?;
         }
         let kind = report.kind;
+        if kind.ends_processes() && kind != FaultKind::LoseDisk {
+            report
+                .lost
+                .extend(nodes.iter().filter(|node| self.cluster.is_light(**node)));
+        }
         self.active.insert(slot, BegunFault { report, called });
         self.injector
             .begin(self.cluster, slot, kind, &nodes)
@@ -210,19 +223,27 @@ impl<'a> Nemesis<'a> {
             return Ok(());
         };
         report.end_ms = self.recorder.now() / 1_000;
-        let lost = (report.kind == FaultKind::LoseDisk).then(|| report.nodes.clone());
+        let has_lost_disks = report.kind == FaultKind::LoseDisk;
+        let lost = report.lost.clone();
         self.ended.push(report);
+        // With these locks, no client call is in progress or starts before the new nodes run.
+        let mut lives = Vec::new();
+        for node in &lost {
+            let mut life = self.cluster.slots[*node].life.clone().write_owned().await;
+            *life += 1;
+            lives.push(life);
+        }
         self.injector.end(self.cluster, slot).await?;
-        for node in lost.into_iter().flatten() {
+        for node in lost.into_iter().filter(|_| has_lost_disks) {
             self.replace(node, called).await?;
         }
         Ok(())
     }
 
     async fn replace(&mut self, node: usize, lost_at: u64) -> anyhow::Result<()> {
-        // With this lock, no client call is in progress or starts before the new node runs.
-        let mut life = self.cluster.slots[node].life.clone().write_owned().await;
-        *life += 1;
+        if self.cluster.is_light(node) {
+            return self.cluster.start(&[node]).await;
+        }
         self.recorder
             .keep(node, (Call::LoseNode, lost_at), CallResult::Done);
         // With a secret, a new node needs no other one.
@@ -236,7 +257,7 @@ impl<'a> Nemesis<'a> {
 
     /// Returns the node through which the replacement of a node joins.
     fn next_public(&self, node: usize) -> Option<usize> {
-        let others = (node + 1..self.cluster.slots.len()).chain(0..node);
+        let others = (node + 1..self.cluster.daemons().len()).chain(0..node);
         self.cluster.first_public(others)
     }
 }

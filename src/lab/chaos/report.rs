@@ -55,6 +55,8 @@ pub(super) struct ChaosReport {
     pub(super) has_secret: bool,
     /// Whether it has an allocator, and so networks.
     pub(super) has_allocator: bool,
+    /// Number of nodes that run the light library. They are the last ones.
+    pub(super) light_nodes: usize,
     pub(super) nodes: Vec<NodeReport>,
     pub(super) faults: Vec<FaultReport>,
     /// The faults that a victim did not get, each with the reason.
@@ -112,6 +114,9 @@ pub(super) struct FaultReport {
     #[serde(serialize_with = "as_numbers")]
     pub(super) nodes: Vec<usize>,
     pub(super) is_leader: bool,
+    /// The victims that return as new nodes, without their entries.
+    #[serde(skip)]
+    pub(super) lost: Vec<usize>,
     /// The program after an upgrade or a rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) program: Option<String>,
@@ -200,6 +205,11 @@ impl FaultReport {
     ) -> Self {
         Self {
             kind,
+            lost: if kind == FaultKind::LoseDisk {
+                nodes.clone()
+            } else {
+                Vec::new()
+            },
             nodes,
             is_leader,
             program: None,

@@ -88,7 +88,7 @@ impl<'a> ChaosRun<'a> {
             .context("the cluster is not healthy before the first fault")?;
         report.has_started = true;
         if cluster.has_allocator() {
-            networks::remove_all(&cluster.slots).await?;
+            networks::remove_all(cluster.daemons()).await?;
         }
         *recorder = Recorder::begin();
         let mut views = MemberViews::watch(&cluster.slots, report.nat.clone(), recorder);
@@ -101,12 +101,12 @@ impl<'a> ChaosRun<'a> {
             clients = Some(ChaosClients {
                 entries: EntryClients::start(slots, &impatience, report.seed).await,
                 guarantees: Some(
-                    GuaranteeClients::start(slots, recorder, &impatience, report.seed).await?,
+                    GuaranteeClients::start(cluster, recorder, &impatience, report.seed).await?,
                 ),
                 networks: None,
             });
         } else if report.has_clients {
-            let permanent = networks::create(&cluster.slots).await?;
+            let permanent = networks::create(cluster.daemons()).await?;
             traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
             let created = networks::create_service(&cluster.slots[0]).await;
             report.service_skipped = created.context("cannot create the service")?;
@@ -124,21 +124,25 @@ impl<'a> ChaosRun<'a> {
                 traffic.expect_policy();
                 traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
             }
-            let endpoints =
-                EndpointClients::start(&cluster.slots, &impatience, report.seed, RECOVERED_WITHIN)
-                    .await?;
+            let endpoints = EndpointClients::start(
+                cluster.daemons(),
+                &impatience,
+                report.seed,
+                RECOVERED_WITHIN,
+            )
+            .await?;
             let entries = EntryClients::start(&cluster.slots, &impatience, report.seed).await;
             let allocations =
-                AllocationClients::start(&cluster.slots, permanent, recorder, report.seed).await;
+                AllocationClients::start(cluster.daemons(), permanent, recorder, report.seed).await;
             let mut guarantees = None;
             let routes_pause = Arc::<RwLock<()>>::default();
             let mut routes = JoinSet::new();
             if report.guarantees_skipped.is_none() {
-                let slots = &cluster.slots;
-                guarantees =
-                    Some(GuaranteeClients::start(slots, recorder, &impatience, report.seed).await?);
+                guarantees = Some(
+                    GuaranteeClients::start(cluster, recorder, &impatience, report.seed).await?,
+                );
                 routes.spawn(routes::abandon_requests(
-                    slots.clone(),
+                    cluster.daemons().to_vec(),
                     impatience.clone(),
                     routes_pause.clone(),
                     report.seed,
@@ -147,7 +151,7 @@ impl<'a> ChaosRun<'a> {
             let networks = Some(NetworkClients {
                 endpoints,
                 allocations,
-                failures: FailureMonitor::start(&cluster.slots, &subscribers.of_nodes),
+                failures: FailureMonitor::start(cluster.daemons(), &subscribers.of_nodes),
                 routes_pause,
                 _routes: routes,
             });

@@ -79,13 +79,13 @@ impl Subscribers {
     pub(super) fn listen(cluster: &LabCluster) -> anyhow::Result<Self> {
         let mut subscribers = Self {
             of_nodes: cluster
-                .slots
+                .daemons()
                 .iter()
                 .map(|_| Subscriber::default())
                 .collect(),
             sockets: Vec::new(),
         };
-        for node in 0..cluster.slots.len() {
+        for node in 0..cluster.daemons().len() {
             let socket = subscribers.bind(cluster, node)?;
             subscribers.sockets.push(socket);
         }

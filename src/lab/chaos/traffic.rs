@@ -78,7 +78,7 @@ impl PingTraffic {
         recorder: &Recorder,
         limit: Duration,
     ) -> anyhow::Result<()> {
-        let slots = &cluster.slots;
+        let slots = cluster.daemons();
         let has_policy = self.undenied.is_some();
         let joins = slots.iter().map(async |slot| {
             let netns = match cluster.project() {
@@ -132,7 +132,7 @@ impl PingTraffic {
         let ping_all = async |from: &NodeSlot| {
             let host = cluster.host(from.node)?;
             for (to, address) in cluster
-                .slots
+                .daemons()
                 .iter()
                 .zip(&self.addresses)
                 .filter(|(to, _)| to.node != from.node)
@@ -148,7 +148,7 @@ impl PingTraffic {
             }
             anyhow::Ok(())
         };
-        check_each(&cluster.slots, ping_all).await
+        check_each(cluster.daemons(), ping_all).await
     }
 
     /// Waits until the endpoint of each node has reached each backend through the service, by its name.
@@ -156,7 +156,7 @@ impl PingTraffic {
         let connect = async |from: &NodeSlot| {
             let host = cluster.host(from.node)?;
             let connected = until(limit, async || {
-                Ok(reach_backends(&host, &cluster.slots).await)
+                Ok(reach_backends(&host, cluster.daemons()).await)
             })
             .await;
             connected.with_context(|| {
@@ -166,7 +166,7 @@ impl PingTraffic {
                 )
             })
         };
-        check_each(&cluster.slots, connect).await
+        check_each(cluster.daemons(), connect).await
     }
 
     /// Ends the traffic, and returns the result of each node.

@@ -55,13 +55,16 @@ pub(crate) struct NodeSlot {
     pub(crate) client: Client,
     /// Number of times that the node was lost with its disk. While the lock is held for writing, no call is in progress.
     pub(crate) life: Arc<RwLock<u64>>,
+    /// Whether its cluster has one.
     pub(crate) has_allocator: bool,
+    /// Whether its cluster has light nodes.
+    pub(crate) has_light_nodes: bool,
 }
 
 impl NodeSlot {
-    /// Returns the network for tables: this one, or else the built-in one.
+    /// Returns the network for tables: this one, or the built-in one if a node cannot have it.
     pub(crate) fn network<'a>(&self, with_allocator: &'a str) -> &'a str {
-        if self.has_allocator {
+        if self.has_allocator && !self.has_light_nodes {
             with_allocator
         } else {
             NetworkId::BUILT_IN_NAME
@@ -71,6 +74,8 @@ impl NodeSlot {
 
 pub(crate) struct LabCluster {
     pub(crate) slots: Vec<NodeSlot>,
+    /// Number of light nodes. They are the last ones.
+    light_nodes: usize,
     backend: ClusterBackend,
 }
 
@@ -124,6 +129,7 @@ impl LabCluster {
         });
         Ok(Self {
             slots: slots.collect(),
+            light_nodes: 0,
             backend: ClusterBackend::Local(local),
         })
     }
@@ -169,6 +175,7 @@ impl LabCluster {
         );
         Ok(Self {
             slots,
+            light_nodes: 0,
             backend: ClusterBackend::Compose(compose),
         })
     }
@@ -199,6 +206,27 @@ impl LabCluster {
         for slot in &mut self.slots {
             slot.has_allocator = true;
         }
+    }
+
+    /// Lets [`Self::start_all`] start the last nodes of a local cluster with a secret as light nodes.
+    pub(crate) fn use_light_nodes(&mut self, count: usize) -> anyhow::Result<()> {
+        for node in self.slots.len() - count..self.slots.len() {
+            self.as_local()?.set_light(node);
+        }
+        self.light_nodes = count;
+        for slot in &mut self.slots {
+            slot.has_light_nodes = count > 0;
+        }
+        Ok(())
+    }
+
+    /// Returns the nodes that are not light.
+    pub(crate) fn daemons(&self) -> &[NodeSlot] {
+        &self.slots[..self.slots.len() - self.light_nodes]
+    }
+
+    pub(crate) fn is_light(&self, node: usize) -> bool {
+        node >= self.daemons().len()
     }
 
     async fn start_allocator(&mut self) -> anyhow::Result<()> {
@@ -528,6 +556,7 @@ impl ComposeNodes {
 fn slot(node: usize, name: &str, socket: &Path, has_allocator: bool) -> NodeSlot {
     NodeSlot {
         has_allocator,
+        has_light_nodes: false,
         node,
         name: name.to_owned(),
         client: Client::new(socket).with_deadline(CALL_MAX),

@@ -13,7 +13,7 @@ use crate::error::ToolFailure;
 /// Time limit of a recovery.
 pub(crate) const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const VOTERS: usize = 3;
+pub(crate) const VOTERS: usize = 3;
 
 /// A recovered cluster.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(crate) async fn until_recovered(cluster: &mut LabCluster) -> anyhow::Result<
     let mut seen = None;
     until(RECOVERED_WITHIN, async || {
         cluster.check_running()?;
-        Ok(observe(&cluster.slots, &mut seen).await)
+        Ok(observe(&cluster.slots, cluster.daemons().len(), &mut seen).await)
     })
     .await
 }
@@ -50,11 +50,15 @@ pub(crate) async fn until_recovered(cluster: &mut LabCluster) -> anyhow::Result<
 /// because clients append entries continuously.
 async fn observe(
     slots: &[NodeSlot],
+    daemons: usize,
     seen: &mut Option<(u64, u64)>,
 ) -> anyhow::Result<RecoveredCluster> {
     let mut statuses: Vec<Status> = Vec::new();
     let mut unanswered = Ok(());
-    for NodeSlot { name, client, .. } in slots {
+    for NodeSlot {
+        node, name, client, ..
+    } in slots
+    {
         let status = match client.status().await.with_context(|| name.clone()) {
             // The other nodes show whether it is only slow, or down.
             Err(error) if ToolFailure::explains(&error) => {
@@ -74,7 +78,7 @@ async fn observe(
             .first()
             .is_none_or(|first| first.leader == status.leader);
         ensure!(
-            is_same,
+            is_same || *node >= daemons,
             "{name} follows another leader than {}",
             statuses[0].name
         );
@@ -127,14 +131,15 @@ mod tests {
         let _silent = [0, 1].map(|node| UnixListener::bind(socket(node)).unwrap());
         let slots = [0, 1, 2].map(|node| NodeSlot {
             has_allocator: true,
+            has_light_nodes: false,
             node,
             name: format!("n{node}"),
             client: Client::new(socket(node)).with_deadline(Duration::from_millis(50)),
             life: Arc::default(),
         });
 
-        let of_silent = observe(&slots[..2], &mut None).await.err().unwrap();
-        let with_stopped = observe(&slots, &mut None).await.err().unwrap();
+        let of_silent = observe(&slots[..2], 2, &mut None).await.err().unwrap();
+        let with_stopped = observe(&slots, 3, &mut None).await.err().unwrap();
 
         assert!(ToolFailure::explains(&of_silent), "{of_silent:#}");
         assert!(!ToolFailure::explains(&with_stopped), "{with_stopped:#}");

@@ -4,6 +4,8 @@
 mod disks;
 mod isolation;
 pub mod launcher;
+#[doc(hidden)]
+pub mod light;
 mod routers;
 pub(crate) mod secret;
 pub(crate) mod settings;
@@ -107,6 +109,8 @@ pub struct LocalNode {
     pub(crate) files: NodeFiles,
     /// The program of its next start.
     program: PathBuf,
+    /// Whether it runs the light library instead of a daemon.
+    is_light: bool,
     child: Option<NodeProcess>,
 }
 
@@ -144,6 +148,7 @@ impl LocalCluster {
                 client,
                 files,
                 program: program.clone(),
+                is_light: false,
                 child: None,
             })
         };
@@ -195,6 +200,11 @@ impl LocalCluster {
             .clone_into(&mut self.profile);
         self.has_dataplane = settings.config.dataplane != Some(DataplaneMode::None);
         Ok(())
+    }
+
+    /// Lets a node run the light library from its next start on. The cluster needs a secret.
+    pub(crate) fn set_light(&mut self, index: usize) {
+        self.nodes[index].is_light = true;
     }
 
     /// Returns the program of a node.
@@ -249,29 +259,40 @@ impl LocalCluster {
         let mut command = Command::new(&node.program);
         launcher::remove_inherited_settings(&mut command, &["WEFT_LOG", "WEFT_DEFECTS"]);
         launcher::log_to(&mut command, &node.files.log()).map_err(failed)?;
-        let arguments = UpArguments {
-            name: &node.name,
-            files: &node.files,
-            profile: &self.profile,
-            dataplane,
-            listen: Some((own, port).into()),
-        };
-        arguments.add_to(&mut command);
-        command.args(["--docker", "off"]);
-        command.arg("--socket").arg(node.client.socket());
-        command.arg("--plugin-dir").arg(node.files.plugins());
-        if let Some(file) = &self.config {
-            command.arg("--config").arg(file);
+        let listen = (own, port).into();
+        if node.is_light {
+            light::add_arguments(
+                &mut command,
+                &node.name,
+                listen,
+                &self.profile,
+                node.client.socket(),
+            );
+        } else {
+            let arguments = UpArguments {
+                name: &node.name,
+                files: &node.files,
+                profile: &self.profile,
+                dataplane,
+                listen: Some(listen),
+            };
+            arguments.add_to(&mut command);
+            command.args(["--docker", "off"]);
+            command.arg("--socket").arg(node.client.socket());
+            command.arg("--plugin-dir").arg(node.files.plugins());
+            if let Some(file) = &self.config {
+                command.arg("--config").arg(file);
+            }
+            if host.is_some() {
+                command.args(["--dns", &DNS.to_string()]);
+            }
+            start.add_to(&mut command);
         }
-        start.add_to(&mut command);
         self.add_secret(index, &mut command);
         // Ctrl-C in the terminal reaches only this process, which then stops the nodes.
         command.process_group(0);
         let child = match host {
-            Some(host) => {
-                command.args(["--dns", &DNS.to_string()]);
-                host.run(move || NodeProcess::spawn(&mut command)).await
-            }
+            Some(host) => host.run(move || NodeProcess::spawn(&mut command)).await,
             None => NodeProcess::spawn(&mut command),
         };
         let mut child = child.map_err(failed)?;

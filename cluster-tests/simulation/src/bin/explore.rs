@@ -183,8 +183,8 @@ fn traced(chaos: &Chaos) -> Result<Report, Violation> {
         .with_target(false)
         .with_ansi(false);
     let filter = Targets::new()
-        .with_target("weft_core::netdb", Level::TRACE)
-        .with_target("weft_core::paths", Level::TRACE)
+        .with_target("weft_protocol::netdb", Level::TRACE)
+        .with_target("weft_protocol::paths", Level::TRACE)
         .with_target("simulation", Level::INFO);
     let printed = tracing_subscriber::registry().with(lines.with_filter(filter));
     tracing::subscriber::with_default(printed, || chaos.run())

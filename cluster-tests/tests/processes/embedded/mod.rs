@@ -3,6 +3,7 @@
 mod drivers;
 mod ephemeral;
 mod faults;
+mod light;
 mod process;
 mod secret;
 mod worker;

@@ -6,18 +6,26 @@
 //!
 //! So the cluster scope shows which nodes can have entries in a network, and a network without such a node needs no initial sync.
 //!
+//! A node without networks restricts its statement to the built-in network. The rings and barriers of the others then skip it.
+//!
 //! Releases before 0.5.0 know only explicit attachments. While a member lacks the statement, all nodes write them.
 
 use super::{ATTACH_TABLE, LogId, NetDb, WriteError};
 use crate::model::{Key, NetworkId, NodeId, Now, TableName, Value};
 
-/// Table of the cluster scope: the nodes that carry all listed networks. The key is the node id (8 bytes, big endian). The value is empty.
+/// Table of the cluster scope: the nodes that carry all listed networks. The key is the node id (8 bytes, big endian). The value is empty,
+/// or the id of the built-in network if the node carries no other one.
 pub(super) const LISTED_TABLE: &str = "weft-7c1e94b2.carries-listed";
 
 impl NetDb {
     /// States that this node calls [`Self::attach_listed`] for each network of the cluster log. Call it before any write.
     pub(crate) fn carry_listed_networks(&mut self) {
         self.store.carry_listed();
+    }
+
+    /// As [`Self::carry_listed_networks`], but only for the built-in network.
+    pub(crate) fn carry_only_built_in(&mut self) {
+        self.store.carry_only_built_in();
     }
 
     /// Attaches this node to a network, so that it carries the network's entries. Attaching twice is no error.
@@ -104,7 +112,12 @@ impl NetDb {
         if self.store.owners().carries_listed(&scope) {
             let table = TableName::new(LISTED_TABLE)?;
             let key = Key::new(scope.owner.0.to_be_bytes())?;
-            self.append_entry(now, scope, &table, &key, Some(&Value::new([])?))?;
+            let value = if self.store.owners().has_only_built_in(scope.owner) {
+                Value::new(NetworkId::BUILT_IN.0.to_be_bytes())?
+            } else {
+                Value::new([])?
+            };
+            self.append_entry(now, scope, &table, &key, Some(&value))?;
         }
         Ok(())
     }

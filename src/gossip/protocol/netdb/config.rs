@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::membership::Profile;
 use crate::model::Mutated;
 
 /// The nodes to which a new log entry is pushed immediately in a large network (by default more than 256 nodes), by its owner and by
@@ -65,6 +66,15 @@ pub struct NetDbConfig {
 }
 
 impl NetDbConfig {
+    /// Returns the settings that go with a profile of the failure detector.
+    #[doc(hidden)]
+    pub fn of(profile: Profile) -> Self {
+        match profile {
+            Profile::Lan | Profile::Local => Self::lan(),
+            Profile::Wan => Self::wan(),
+        }
+    }
+
     /// Settings for one site; the default.
     pub fn lan() -> Self {
         Self {

@@ -54,6 +54,8 @@ mod change;
 mod config;
 mod delivery;
 mod error;
+#[doc(hidden)]
+pub mod fingerprints;
 mod gossip;
 mod logs;
 mod message;
@@ -403,7 +405,9 @@ impl NetDb {
         // Only ring neighbours send it a digest: if all nodes did, n nodes starting together would cause n² digests.
         // The cluster scope stands for the listed networks. Each has another ring, and the member syncs with each sender.
         let mut networks = self.store.networks();
-        networks.retain(|network| !self.store.owners().is_listed(*network));
+        let owners = self.store.owners();
+        let sample = owners.sample_of_listed();
+        networks.retain(|network| !owners.is_listed(*network) || Some(*network) == sample);
         let (sync, mut parts) = self.sync_parts();
         for &(node, _) in returned {
             parts.gossip.set_checking(node, false);

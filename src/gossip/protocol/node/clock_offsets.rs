@@ -104,8 +104,11 @@ impl ClockOffsets {
 
     /// Returns whether the answers to that record may still give a majority.
     pub(super) fn awaits_answers(&self, now: Instant) -> bool {
-        self.asked_at.is_some_and(|at| now < at + ANSWERED_WITHIN)
-            && self.compare().offset.is_none()
+        self.answer_deadline().is_some_and(|at| now < at) && self.compare().offset.is_none()
+    }
+
+    pub(super) fn answer_deadline(&self) -> Option<Instant> {
+        self.asked_at.map(|at| at + ANSWERED_WITHIN)
     }
 
     /// Handles the time of a member. Returns a record for that member, if it wants an answer or must be asked.

@@ -47,6 +47,18 @@ impl Node {
         self.reaches_no_peer()
     }
 
+    /// Returns the next time at which [`Self::is_complete`] or [`Self::poll_clock_comparison`] may change without any input.
+    #[doc(hidden)]
+    pub fn next_wait_deadline(&self, now: Instant) -> Option<Instant> {
+        let of_start = [
+            self.isolated_at,
+            self.started + LIST_UPDATED_WITHIN,
+            self.started + ACCEPT_UNSYNCED_AFTER,
+        ];
+        let deadlines = of_start.into_iter().chain(self.clocks.answer_deadline());
+        deadlines.filter(|at| now < *at).min()
+    }
+
     /// Returns whether a network has been incomplete for at least `limit`.
     #[doc(hidden)]
     pub fn is_sync_overdue(&self, now: Instant, limit: Duration) -> bool {

@@ -589,6 +589,12 @@ impl Node {
         self.netdb.carry_listed_networks();
     }
 
+    /// As [`Self::carry_listed_networks`], but only for the built-in network.
+    #[doc(hidden)]
+    pub fn carry_only_built_in(&mut self) {
+        self.netdb.carry_only_built_in();
+    }
+
     /// As [`Self::attach`], for a network of the cluster log. It writes no entry if all members carry the listed networks.
     #[doc(hidden)]
     pub fn attach_listed(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
@@ -754,6 +760,12 @@ impl Node {
             }
         }
         self.clocks.awaits_answers(now.instant)
+    }
+
+    /// Returns whether [`Self::poll_clock_comparison`] still waits for answers.
+    #[doc(hidden)]
+    pub fn awaits_clock_answers(&self, now: Instant) -> bool {
+        self.clocks.awaits_answers(now)
     }
 
     /// Uses the time of the majority for timestamps if this node's clock is wrong.

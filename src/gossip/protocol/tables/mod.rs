@@ -15,10 +15,13 @@
 //! record, and a missing entry means the default value. Older nodes replicate the new table without reading it.
 
 mod key;
+mod stored;
 mod table;
 
 use std::net::SocketAddr;
 
+#[doc(hidden)]
+pub use self::stored::{EntryLifetime, EntryWrite, StoredValue};
 pub use self::{
     key::{KeyMaterial, TableKey},
     table::{RESERVED_PREFIX, Row, RowError, Table, TableRecord, TableScope},

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     future::poll_fn,
     io,
     net::{IpAddr, SocketAddr},
@@ -14,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, watch},
@@ -38,6 +39,22 @@ use crate::{
 /// Minimum interval between log lines about a rejected certificate.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
+/// Carries calls instead of TCP and TLS, as in virtual time. The dialer sets the deadlines.
+#[doc(hidden)]
+pub trait CallCarrier: fmt::Debug + Send + Sync + 'static {
+    /// Passes a request to the [`Handler`](super::Handler) of a node, and returns its response.
+    fn call<'a>(
+        &'a self,
+        to: NodeId,
+        addr: SocketAddr,
+        service: Service,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, StreamError>>;
+
+    /// Returns the id of the node at an address.
+    fn node_at(&self, addr: SocketAddr) -> BoxFuture<'_, Result<NodeId, StreamError>>;
+}
+
 /// Calls other nodes. Cheap to clone; all clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Dialer {
@@ -47,6 +64,7 @@ pub struct Dialer {
 #[derive(Debug)]
 struct DialerState {
     tls: Tls,
+    carrier: Option<Box<dyn CallCarrier>>,
     runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
     is_muted: AtomicBool,
@@ -79,6 +97,12 @@ impl StreamRoutes {
 impl Dialer {
     /// Creates a dialer. Must be called within a tokio runtime, which then serves all its connections and closes idle ones.
     pub fn new(tls: Tls, limits: &Limits) -> Self {
+        Self::with_carrier(tls, limits, None)
+    }
+
+    /// As [`Self::new`]. With a carrier, the dialer opens no connections.
+    #[doc(hidden)]
+    pub fn with_carrier(tls: Tls, limits: &Limits, carrier: Option<Box<dyn CallCarrier>>) -> Self {
         let pool = Arc::new(Mutex::new(ConnectionPool {
             per_node: limits.idle_per_node,
             in_all: limits.idle_in_all,
@@ -90,6 +114,7 @@ impl Dialer {
         Self {
             shared: Arc::new(DialerState {
                 tls,
+                carrier,
                 runtime: Handle::current(),
                 pool,
                 is_muted: AtomicBool::new(false),
@@ -166,6 +191,9 @@ impl Dialer {
         self.check_unmuted(addr)?;
         let tls = &self.shared.tls;
         let call = async {
+            if let Some(carrier) = &self.shared.carrier {
+                return carrier.call(to, addr, service, request).await;
+            }
             let opened = Connection::to_member(tls, to, addr);
             let mut connection = self.connect_with(addr, opened).await?;
             connection.call(service, request).await
@@ -175,6 +203,20 @@ impl Dialer {
             self.handle_stall((to, addr));
             Err(StreamError::Late { addr, deadline })
         })
+    }
+
+    /// As [`Tls::node_at`], through the carrier if there is one.
+    #[doc(hidden)]
+    pub async fn node_at(
+        &self,
+        addr: SocketAddr,
+        deadline: Duration,
+    ) -> Result<NodeId, StreamError> {
+        let Some(carrier) = &self.shared.carrier else {
+            return self.shared.tls.node_at(addr, deadline).await;
+        };
+        let found = tokio::time::timeout(deadline, carrier.node_at(addr)).await;
+        found.unwrap_or(Err(StreamError::NotSent { addr, deadline }))
     }
 
     /// Sets the addresses of the members that are not called at their advertised one.
@@ -330,6 +372,10 @@ impl Dialer {
             .acquire()
             .await
             .expect("the semaphore is never closed");
+        if let Some(carrier) = &shared.carrier {
+            sent.store(true, Ordering::Relaxed);
+            return carrier.call(peer.0, peer.1, service, request).await;
+        }
         while let Some(mut connection) = with(&shared.pool, |pool| pool.take(peer)) {
             // Close connections with former credentials, so that none is used longer than its certificate is valid.
             if connection.epoch() != shared.tls.epoch() || !connection.is_open() {

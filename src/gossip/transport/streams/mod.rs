@@ -52,6 +52,8 @@ pub use allocator_guard::AllocatorGuard;
 pub use cluster_time::ClusterTime;
 pub(crate) use connection::Connection;
 pub use counters::{CloseReason, StreamStats};
+#[doc(hidden)]
+pub use dialer::CallCarrier;
 pub use dialer::Dialer;
 pub use frame::{ANONYMOUS_BODY_MAX, BODY_MAX};
 pub use listener::{serve, serve_within};

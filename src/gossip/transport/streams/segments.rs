@@ -85,8 +85,13 @@ pub(super) async fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Must be called before the socket connects or listens.
+#[cfg(unix)]
 pub(crate) fn limit_segments(socket: &socket2::Socket, segment_max: u32) {
     if let Err(error) = socket.set_tcp_mss(segment_max) {
         tracing::debug!(%error, "cannot limit the size of TCP segments");
     }
 }
+
+/// Windows has no such option. Its TCP detects paths that drop large packets by itself, and obeys the size that a peer announces.
+#[cfg(not(unix))]
+pub(crate) fn limit_segments(_: &socket2::Socket, _segment_max: u32) {}

@@ -179,6 +179,11 @@ impl Tls {
         self.node
     }
 
+    #[doc(hidden)]
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
     /// Returns the counters of all streams of this node.
     pub fn stats(&self) -> StreamStats {
         self.counters.stats()

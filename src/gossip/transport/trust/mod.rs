@@ -24,7 +24,7 @@ pub use ca::{Ca, VALID_FOR, key_digest};
 pub use ca_signed::{CaSigned, Statement};
 pub use credentials::{Anchors, Credentials, NodeKey, PrivateKey};
 #[doc(hidden)]
-pub use secret::{SecretError, SharedSecrets};
+pub use secret::{DEFAULT_CLUSTER, SecretError, SharedSecrets};
 pub use signer::{NodeSigner, signature_checks};
 pub use token::{JoinToken, TokenError, secrets_match};
 

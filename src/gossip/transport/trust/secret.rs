@@ -23,6 +23,10 @@ use crate::core::{
     },
 };
 
+/// The name of a cluster without the setting `cluster`.
+#[doc(hidden)]
+pub const DEFAULT_CLUSTER: &str = "default";
+
 const SECRET_LEN: usize = 32;
 /// Random bytes have about 30 different values. Fewer than this have a probability below 2⁻⁵⁰.
 const DISTINCT_BYTES_MIN: usize = 14;

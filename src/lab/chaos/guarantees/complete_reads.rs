@@ -129,7 +129,7 @@ impl Disturbances<'_> {
             .begun(read)
             .filter(|fault| fault.nodes.contains(&owner));
         if owner == read.node {
-            return !of_owner.any(|fault| fault.kind == FaultKind::LoseDisk);
+            return !of_owner.any(|fault| fault.lost.contains(&owner));
         }
         if self.regarded_down.contains(&owner) || of_owner.any(|fault| fault.kind.stops_nodes()) {
             return false;

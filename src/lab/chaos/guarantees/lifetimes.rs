@@ -3,7 +3,7 @@
 //! Before each round, every node writes entries that must outlast the faults. During the faults, it keeps writing entries with a short
 //! TTL, and entries of an endpoint that leaves and joins again. Only confirmed writes are judged.
 //!
-//! A lasting entry is not judged if its node has lost its disk, or if the entry has a TTL and the node's clock was stepped.
+//! A lasting entry is not judged if its node has lost its data, or if the entry has a TTL and the node's clock was stepped.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -57,11 +57,7 @@ impl LifetimeClients {
         for slot in slots {
             let probe = slot
                 .client
-                .put_all(
-                    slot.network(OF_LIFETIMES),
-                    kind.table(),
-                    &PutEntries::default(),
-                )
+                .put_all(kind.network(slot), kind.table(), &PutEntries::default())
                 .await;
             if matches!(probe, Err(ClientError::Refused(failure)) if failure.code == Code::MethodNotAllowed)
             {
@@ -116,16 +112,13 @@ impl LifetimeClients {
                     .map(|(_, key)| key),
             );
         });
-        let may_lose = |fault: &FaultReport| {
-            fault.kind == FaultKind::LoseDisk
-                || (self.kind == LifetimeKind::Ttl && matches!(fault.kind, FaultKind::Clock { .. }))
+        let may_lose = |fault: &FaultReport, node: usize| {
+            let steps_clock =
+                matches!(fault.kind, FaultKind::Clock { .. }) && fault.nodes.contains(&node);
+            fault.lost.contains(&node) || (self.kind == LifetimeKind::Ttl && steps_clock)
         };
         let mut staying = self.slots.clone();
-        staying.retain(|slot| {
-            !faults
-                .iter()
-                .any(|fault| may_lose(fault) && fault.nodes.contains(&slot.node))
-        });
+        staying.retain(|slot| !faults.iter().any(|fault| may_lose(fault, slot.node)));
         *judged += (gone.len() + staying.len()) as u64;
         until(limit, async || Ok(self.compare(&gone, &staying).await)).await
     }
@@ -135,7 +128,7 @@ impl LifetimeClients {
         for NodeSlot { name, client, .. } in &self.slots {
             let keys = BTreeSet::from_iter(
                 client
-                    .entries(self.slots[0].network(OF_LIFETIMES), table)
+                    .entries(self.kind.network(&self.slots[0]), table)
                     .await?
                     .iter()
                     .map(|entry| text(&entry.key)),
@@ -163,6 +156,13 @@ impl LifetimeKind {
         }
     }
 
+    fn network(self, slot: &NodeSlot) -> &'static str {
+        match self {
+            Self::Ttl => slot.network(OF_LIFETIMES),
+            Self::Endpoint => OF_LIFETIMES,
+        }
+    }
+
     async fn keep_writing(
         self,
         slot: NodeSlot,
@@ -176,7 +176,7 @@ impl LifetimeKind {
             if !until_leave.is_empty()
                 && slot
                     .client
-                    .endpoint_leave(slot.network(OF_LIFETIMES), &endpoint)
+                    .endpoint_leave(self.network(&slot), &endpoint)
                     .await
                     .is_ok()
             {
@@ -216,7 +216,7 @@ impl LifetimeKind {
         }
         Ok(slot
             .client
-            .put_all(slot.network(OF_LIFETIMES), self.table(), &request)
+            .put_all(self.network(slot), self.table(), &request)
             .await?)
     }
 }

@@ -46,7 +46,7 @@ use super::{
     report::{ChaosCheck, ChaosReport},
 };
 use crate::{
-    cluster::{NodeSlot, recovery::RECOVERED_WITHIN},
+    cluster::{LabCluster, NodeSlot, recovery::RECOVERED_WITHIN},
     conditions::ProgramBuild,
     error::ToolFailure,
 };
@@ -90,11 +90,12 @@ pub(super) struct GuaranteeClients {
 impl GuaranteeClients {
     /// Starts the clients, and writes the entries for the first round.
     pub(super) async fn start(
-        slots: &[NodeSlot],
+        cluster: &LabCluster,
         recorder: &Recorder,
         impatience: &Impatience,
         seed: u64,
     ) -> anyhow::Result<Self> {
+        let slots = &cluster.slots;
         let mut clients = Self {
             contenders: Contenders::start(slots, recorder, impatience, seed),
             readers: Readers::new(slots, recorder),
@@ -102,7 +103,7 @@ impl GuaranteeClients {
             replicators: Replicators::start(slots, recorder, seed),
             copies: CopyReaders::start(slots, recorder),
             expiring: LifetimeClients::start(LifetimeKind::Ttl, slots).await,
-            of_endpoints: LifetimeClients::start(LifetimeKind::Endpoint, slots).await,
+            of_endpoints: LifetimeClients::start(LifetimeKind::Endpoint, cluster.daemons()).await,
         };
         clients.prepare_round(RECOVERED_WITHIN).await?;
         Ok(clients)

@@ -329,6 +329,12 @@ impl LogStore {
         self.owners.attach(self.our_scope(), 1, true);
     }
 
+    /// Records that this node carries no listed network but the built-in one.
+    pub(crate) fn carry_only_built_in(&mut self) {
+        self.carry_listed();
+        self.owners.restrict_to_built_in(self.our_id());
+    }
+
     /// Records that a network is listed.
     pub(crate) fn add_listed(&mut self, network: NetworkId) {
         self.owners.set_listed(network, true);
@@ -585,6 +591,9 @@ impl LogStore {
                 }
             }
             LISTED_TABLE => {
+                if entry.value.is_some_and(|value| !value.is_empty()) {
+                    self.owners.restrict_to_built_in(log.owner);
+                }
                 self.owners.attach(log, entry.seq, entry.value.is_some());
                 self.owners.update_rings(log.owner);
             }

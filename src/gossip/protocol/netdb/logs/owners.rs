@@ -31,6 +31,8 @@ struct Owner {
     oldest: Generation,
     /// Whether its logs were removed after the retention. New ones are rejected until the owner is alive again.
     forgotten: bool,
+    /// Whether the built-in network is the only listed one that it carries. That never changes for an id.
+    has_only_built_in: bool,
     /// The newest attach epoch for each network and generation, and whether the attachment still exists.
     attached: SmallMap<(NetworkId, Generation), (u64, bool)>,
 }
@@ -84,6 +86,8 @@ pub(crate) struct Owners {
     listed: BTreeSet<NetworkId>,
     /// The owners whose newest generation knows only explicit attachments.
     explicit_only: BTreeSet<NodeId>,
+    /// Whether an owner has ever carried only the built-in network.
+    has_restricted_owner: bool,
 }
 
 impl Owners {
@@ -108,6 +112,7 @@ impl Owners {
             rings: BTreeMap::new(),
             listed: BTreeSet::new(),
             explicit_only: BTreeSet::new(),
+            has_restricted_owner: false,
         }
     }
 
@@ -294,8 +299,11 @@ impl Owners {
     /// Returns whether a node is alive and attached to `network`, explicitly or implicitly.
     pub(crate) fn is_attached(&self, node: NodeId, network: NetworkId) -> bool {
         self.owners.get(&node).is_some_and(|owner| {
-            let is_implicit =
-                || self.is_listed(network) && owner.has_attachment(NetworkId::CLUSTER);
+            let is_implicit = || {
+                self.is_listed(network)
+                    && owner.has_attachment(NetworkId::CLUSTER)
+                    && (network == NetworkId::BUILT_IN || !owner.has_only_built_in)
+            };
             owner.may_write(network) || (owner.life == Liveness::Alive && is_implicit())
         })
     }
@@ -315,6 +323,23 @@ impl Owners {
 
     pub(crate) fn is_listed(&self, network: NetworkId) -> bool {
         self.listed.contains(&network)
+    }
+
+    /// Records that the built-in network is the only listed one that a node carries.
+    pub(crate) fn restrict_to_built_in(&mut self, node: NodeId) {
+        self.owners.or_default(node).has_only_built_in = true;
+        self.has_restricted_owner = true;
+    }
+
+    pub(crate) fn has_only_built_in(&self, node: NodeId) -> bool {
+        let owner = self.owners.get(&node);
+        owner.is_some_and(|owner| owner.has_only_built_in)
+    }
+
+    /// Returns a listed network whose ring stands for those of the others. `None` if the ring of the cluster scope does that.
+    pub(crate) fn sample_of_listed(&self) -> Option<NetworkId> {
+        let mut listed = self.listed.iter().copied();
+        listed.find(|network| self.has_restricted_owner && *network != NetworkId::BUILT_IN)
     }
 
     /// Sets whether a network is listed.

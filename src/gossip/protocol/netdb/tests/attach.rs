@@ -92,6 +92,27 @@ fn attachments_are_implicit_after_the_upgrade_of_the_last_member() {
 }
 
 #[test]
+fn node_without_networks_is_only_on_the_ring_of_the_built_in_one() {
+    let mut net = TestNetwork::new(3);
+    net.dbs.get_mut(&1).unwrap().carry_listed_networks();
+    net.dbs.get_mut(&2).unwrap().carry_listed_networks();
+    net.dbs.get_mut(&3).unwrap().carry_only_built_in();
+    (1..=3).for_each(|node| net.ready(node));
+    net.run(Duration::from_secs(6));
+    let now = net.now;
+
+    for db in net.dbs.values_mut() {
+        db.attach_listed(now, NetworkId::BUILT_IN).unwrap();
+    }
+    attach_listed(&mut net, &[1, 2]);
+
+    let attached = |network| Vec::from_iter(net.dbs[&1].attached(network).map(|NodeId(id)| id));
+    assert_eq!(attached(APP), [1, 2]);
+    assert_eq!(attached(NetworkId::BUILT_IN), [1, 2, 3]);
+    assert!(writers(&net, 1).is_empty(), "attachments are explicit");
+}
+
+#[test]
 fn removal_of_an_empty_network_writes_no_entry() {
     let mut net = carrying(2, &[1, 2]);
     attach_listed(&mut net, &[1, 2]);

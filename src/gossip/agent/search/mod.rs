@@ -1,0 +1,14 @@
+//! The search for members: at the seeds, and at the addresses that this node remembers.
+
+mod findings;
+mod known_members;
+mod lookup;
+mod members;
+mod seeds;
+
+pub use self::{
+    known_members::{KnownMembers, remember, set_address},
+    lookup::{lookup_seed, resolve},
+    members::{MemberSearch, ask},
+    seeds::SeedSearch,
+};

@@ -1,0 +1,62 @@
+//! The host of a program: its sockets, its clocks and its resolver.
+
+use std::{io, net::SocketAddr, thread};
+
+use dns_lookup::{LookupError, LookupErrorKind};
+use futures_util::future::BoxFuture;
+use tokio::sync::{Semaphore, oneshot};
+use weft_agent::host::Host;
+
+/// Limits the lookups of the process. Further ones wait within their deadline.
+static LOOKUPS: Semaphore = Semaphore::const_new(32);
+
+pub(crate) struct SystemHost;
+
+impl Host for SystemHost {
+    /// `getaddrinfo` cannot be cancelled. It gets a thread of its own, because a runtime would delay the stop of the node for it.
+    fn lookup<'a>(
+        &'a self,
+        name: &'a str,
+        port: u16,
+    ) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+        Box::pin(async move {
+            let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+            let (sender, result) = oneshot::channel();
+            let name = name.to_owned();
+            thread::Builder::new()
+                .name("weft-lookup".to_owned())
+                .spawn(move || {
+                    let _permit = permit;
+                    // The caller may have stopped waiting.
+                    let _ = sender.send(lookup_blocking(&name, port));
+                })?;
+            result.await.map_err(io::Error::other)?
+        })
+    }
+}
+
+fn lookup_blocking(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let is_unknown = |error: &LookupError| {
+        matches!(
+            error.kind(),
+            LookupErrorKind::NoName | LookupErrorKind::NoData
+        )
+    };
+    let mut addresses = match dns_lookup::lookup_host(name) {
+        Ok(found) => Vec::from_iter(found.map(|ip| SocketAddr::new(ip.to_canonical(), port))),
+        Err(error) if is_unknown(&error) => Vec::new(),
+        Err(error) => return Err(io::Error::other(io::Error::from(error))),
+    };
+    addresses.sort_unstable();
+    addresses.dedup();
+    if addresses.is_empty() {
+        let message = format!("no address found for the name {name}");
+        return Err(io::Error::new(io::ErrorKind::NotFound, message));
+    }
+    Ok(addresses)
+}
+
+/// Returns the name of the host, or an empty text.
+pub(crate) fn host_name() -> String {
+    dns_lookup::get_hostname().unwrap_or_default()
+}

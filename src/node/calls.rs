@@ -1,0 +1,96 @@
+//! Calls into the daemon that extends the node, and their errors.
+
+use std::{any::Any, error::Error as StdError};
+
+use weft_agent::AgentError;
+use weft_api::http::{
+    Exit, LocalApi,
+    types::{Code, Failure},
+};
+use weft_controller::ControllerError;
+use weft_daemon::{DaemonError, embedded::EmbeddedApi};
+use weft_gossip::{
+    Error, ErrorKind,
+    extension::{Call, NodeRuntime},
+};
+
+/// The codes of the HTTP API that have a more exact kind than their exit code gives.
+const EXACT_KINDS: [(Code, ErrorKind); 10] = [
+    (Code::TooLarge, ErrorKind::TooLarge),
+    (Code::NetworkExists, ErrorKind::AlreadyExists),
+    (Code::EndpointExists, ErrorKind::AlreadyExists),
+    (Code::EntryExists, ErrorKind::AlreadyExists),
+    (Code::NameTaken, ErrorKind::AlreadyExists),
+    (Code::NotOwner, ErrorKind::NotOwner),
+    (Code::WrongToken, ErrorKind::WrongToken),
+    (Code::Founded, ErrorKind::WrongToken),
+    (Code::TimedOut, ErrorKind::TimedOut),
+    (Code::Removed, ErrorKind::Removed),
+];
+
+/// The error of a call: one of the controller, of the API, or of this package.
+pub(crate) type CallError = Box<dyn StdError + Send + Sync>;
+
+/// Runs one operation in the daemon.
+pub(crate) fn call<T, F>(
+    runtime: &NodeRuntime,
+    work: impl FnOnce(LocalApi) -> F + Send + 'static,
+) -> Call<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, CallError>> + Send + 'static,
+{
+    runtime.call(async |node| {
+        let extension = node
+            .extension
+            .as_deref()
+            .map(|extension| extension as &dyn Any);
+        let api = extension.and_then(|extension| extension.downcast_ref::<EmbeddedApi>());
+        let api = api
+            .expect("this package starts each node with the daemon")
+            .0
+            .clone();
+        work(api).await.map_err(AgentError::Extension)
+    })
+}
+
+pub(crate) fn convert(error: CallError) -> Error {
+    let known = error.downcast().map(|own: Box<Error>| *own);
+    known
+        .or_else(|error| error.downcast().map(|error| of_controller(*error)))
+        .or_else(|error| error.downcast().map(|failure| of_failure(*failure)))
+        .unwrap_or_else(|error| Error::new(ErrorKind::Other, &error).caused_by(error))
+}
+
+fn of_controller(error: ControllerError) -> Error {
+    if error.needs_allocator() {
+        return Error::wrap(ErrorKind::NoAllocator, error);
+    }
+    let Failure { code, owner, .. } = Failure::of(&error);
+    Error::wrap(kind_of(code), error).with_owner(owner)
+}
+
+fn of_failure(failure: Failure) -> Error {
+    Error::new(kind_of(failure.code), failure.message).with_owner(failure.owner)
+}
+
+pub(crate) fn of_daemon(error: DaemonError) -> Error {
+    match error {
+        DaemonError::Usage(message) => Error::invalid(message),
+        DaemonError::Refused(failure) => of_failure(failure),
+        DaemonError::Failed(error) => Error::new(ErrorKind::Other, format_args!("{error:#}"))
+            .caused_by(error.reallocate_into_boxed_dyn_error_without_backtrace()),
+    }
+}
+
+fn kind_of(code: Code) -> ErrorKind {
+    let general = match code.exit() {
+        Exit::Usage => ErrorKind::Invalid,
+        Exit::NotFound => ErrorKind::NotFound,
+        Exit::Conflict => ErrorKind::Conflict,
+        Exit::Unavailable => ErrorKind::Unavailable,
+        Exit::Ok | Exit::Failed | Exit::NoDaemon => ErrorKind::Other,
+    };
+    let exact = EXACT_KINDS.into_iter().find(|(exact, _)| *exact == code);
+    exact.map_or(general, |(_, kind)| kind)
+}
