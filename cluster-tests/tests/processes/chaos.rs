@@ -78,13 +78,13 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs user namespaces"]
+#[ignore = "needs root"]
 async fn seven_light_nodes_and_three_daemons_stay_correct_together() -> anyhow::Result<()> {
     let place = with_scenario(LIGHT_BESIDE_DAEMONS)?;
 
-    let ran = run(chaos(
+    let ran = run(weft_as_root(
         &place,
-        "--nodes 10 --light 7 --seed 1 --scenario s.toml",
+        "--json chaos --nodes 10 --light 7 --seed 1 --scenario s.toml",
     ))
     .await?;
 

@@ -1,4 +1,4 @@
-//! The guarantees in `docs/reference/tables.md`.
+//! The guarantees in `docs/reference/guarantees.md`.
 
 use std::time::Duration;
 

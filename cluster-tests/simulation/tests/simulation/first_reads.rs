@@ -7,7 +7,7 @@ use weft_sim::{NoObserver, Simulation, SyncedCluster};
 
 const NETWORK: NetworkId = NetworkId(1);
 const STEP: Duration = Duration::from_millis(20);
-/// The time in `docs/reference/tables.md`.
+/// The time in `docs/reference/guarantees.md`.
 const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 #[test]

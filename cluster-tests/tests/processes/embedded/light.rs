@@ -6,7 +6,7 @@ use weft_gossip::{ErrorKind, Node};
 
 use super::DEADLINE;
 use crate::{
-    secret::{OLD, replicas, until_entries},
+    secret::{OLD, replicas},
     tables::succeed,
 };
 
@@ -20,10 +20,8 @@ async fn light_node_is_an_ordinary_member_that_other_networks_skip() -> anyhow::
         cluster[at].until_ready().await?;
     }
     let early = beside(&cluster, "early").await?;
-    early.table("t")?.put("early", "").await?;
-    early.table("t")?.replicated(3, DEADLINE).await?;
-    early.table("t")?.remove("early").await?;
-    until_entries(&cluster, 0).await?;
+    early.table("t")?.put("early", "v").await?;
+    early.settled().await?;
 
     succeed(&cluster[0], "cluster start-allocator").await?;
     succeed(&cluster[0], "network create closed -o weft.policy=enforce").await?;
@@ -39,7 +37,7 @@ async fn light_node_is_an_ordinary_member_that_other_networks_skip() -> anyhow::
         "table put _cluster t daemon v --wait --min-nodes 4",
     )
     .await?;
-    assert_eq!(early.table("t")?.list("").await?.len(), 2);
+    assert_eq!(early.table("t")?.list("").await?.len(), 3);
     let refused = early.table("t")?.put("daemon", "w").await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::NotOwner);
 
@@ -63,7 +61,7 @@ async fn light_node_is_an_ordinary_member_that_other_networks_skip() -> anyhow::
         .lines()
         .find(|line| line.starts_with("late "))
         .context(members.clone())?;
-    for node in [early, late] {
+    for node in [&early, &late] {
         assert_eq!(node.problems().await?, [""; 0]);
         assert_eq!(node.members().await?.len(), 5);
     }

@@ -13,7 +13,7 @@ use weft_transport::Stopped;
 use super::FaultInputs;
 use crate::Agent;
 
-/// `docs/reference/tables.md` promises a report within 30 s of a write. The evidence may arrive some seconds after it.
+/// `docs/reference/guarantees.md` promises a report within 30 s of a write. The evidence may arrive some seconds after it.
 const REPORTED_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) async fn faults(

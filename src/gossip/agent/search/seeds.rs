@@ -44,7 +44,7 @@ use crate::address::HostPort;
 
 /// How long the start of a node with a shared secret waits for a first member. Reads wait longer.
 const CONTACTED_WITHIN: Duration = Duration::from_secs(1);
-/// For how long a round repeats failed requests. `docs/reference/tables.md` promises that time.
+/// For how long a round repeats failed requests. `docs/reference/guarantees.md` promises that time.
 const RETRIED_FOR: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Interval at which a round resolves a name again.

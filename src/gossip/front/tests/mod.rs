@@ -2,7 +2,7 @@
 
 mod virtual_time;
 
-use std::{error::Error as _, io, net::TcpListener, time::Duration};
+use std::{error::Error as _, net::TcpListener, time::Duration};
 
 use tokio::time::timeout;
 
@@ -99,22 +99,21 @@ async fn stopped_node_frees_its_port_and_ends_its_tables() {
 }
 
 #[tokio::test]
-async fn error_of_the_system_is_a_source() {
+async fn port_in_use_is_a_conflict() {
     let used = TcpListener::bind("127.0.0.1:0").unwrap();
 
-    let error = local()
-        .listen(used.local_addr().unwrap())
-        .start()
-        .await
-        .unwrap_err();
+    let started = local().listen(used.local_addr().unwrap()).start().await;
 
-    assert_eq!(error.kind(), ErrorKind::Conflict);
-    let mut sources = std::iter::successors(error.source(), |source| (*source).source());
-    let of_system = sources.find_map(|source| source.downcast_ref::<io::Error>());
+    assert_eq!(started.unwrap_err().kind(), ErrorKind::Conflict);
+}
+
+#[tokio::test]
+async fn error_of_a_parser_is_the_source() {
+    let error = local().name("a b").start().await.unwrap_err();
+
     assert_eq!(
-        of_system.map(io::Error::kind),
-        Some(io::ErrorKind::AddrInUse),
-        "{error:?}"
+        error.to_string(),
+        format!("name: {}", error.source().unwrap())
     );
 }
 

@@ -11,7 +11,7 @@ use crate::{
 
 /// For this long after the start, the member list from disk may be outdated.
 const LIST_UPDATED_WITHIN: Duration = Duration::from_secs(6);
-/// A node that reaches no peer serves its own entries this long after its start. `docs/reference/tables.md` promises that time.
+/// A node that reaches no peer serves its own entries this long after its start. `docs/reference/guarantees.md` promises that time.
 pub(super) const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 impl Node {

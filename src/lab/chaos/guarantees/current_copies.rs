@@ -25,7 +25,7 @@ const VALUE_BYTES: usize = 2_000;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit of a read. A node that is paused fails it.
 const READ_WITHIN: Duration = Duration::from_secs(2);
-/// See `docs/reference/tables.md`.
+/// See `docs/reference/guarantees.md`.
 const REPORTED_WITHIN_MS: u64 = 30_000;
 
 pub(super) struct CopyReaders {

@@ -1,4 +1,4 @@
-//! The guarantees of tables that `docs/reference/tables.md` names. Each has clients that record a history, and a check without IO.
+//! The guarantees of tables that `docs/reference/guarantees.md` names. Each has clients that record a history, and a check without IO.
 //!
 //! | guarantee | clients | check |
 //! |---|---|---|
