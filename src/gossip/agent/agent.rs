@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use weft_protocol::{
-    model::{Name, NetworkId, NodeId},
+    model::{Name, NetworkId, NodeId, inserted},
     tables::{MEMBERS, NODES},
 };
 use weft_transport::{Handle, PutError, Stopped, clock::Clock, streams::Dialer};
@@ -96,13 +96,13 @@ impl Agent {
     /// Returns the names of the live nodes, from their own records.
     pub async fn node_names(&self) -> Result<BTreeMap<NodeId, Name>, Stopped> {
         let rows = self.handle.rows(NODES).await?.into_iter();
-        Ok(rows.map(|row| (row.key, row.record.name)).collect())
+        Ok(inserted(rows.map(|row| (row.key, row.record.name))))
     }
 
     /// Returns the members in the cluster log.
     pub async fn registered_names(&self) -> Result<BTreeMap<NodeId, Name>, Stopped> {
         let rows = self.handle.rows(MEMBERS).await?.into_iter();
-        Ok(rows.map(|row| (row.key, row.record.name)).collect())
+        Ok(inserted(rows.map(|row| (row.key, row.record.name))))
     }
 
     /// Returns the name of a node. The record of a down node is hidden, so its name comes from its admission.

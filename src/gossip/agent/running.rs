@@ -45,16 +45,18 @@ pub trait NodeExtension: Any + Send + Sync {
 
 impl RunningNode {
     /// Returns the faults of gossip.
-    pub async fn faults(&self) -> Result<Vec<NodeFault>, AgentError> {
-        let status = self.agent.handle.status().await?;
-        let inputs = FaultInputs {
-            networks: &[],
-            members: &self.members.list().await?,
-            stats: &status.stats,
-        };
-        let mut faults = self.agent.faults(inputs).await?;
-        faults.sort_by_key(|fault| fault.code);
-        Ok(faults)
+    pub fn faults(&self) -> BoxFuture<'_, Result<Vec<NodeFault>, AgentError>> {
+        Box::pin(async move {
+            let status = self.agent.handle.status().await?;
+            let inputs = FaultInputs {
+                networks: &[],
+                members: &self.members.list().await?,
+                stats: &status.stats,
+            };
+            let mut faults = self.agent.faults(inputs).await?;
+            faults.sort_by_key(|fault| fault.code);
+            Ok(faults)
+        })
     }
 
     /// Returns why the node cannot do its job.

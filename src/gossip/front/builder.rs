@@ -28,7 +28,7 @@ use crate::{
     Error, Node,
     error::{of_light, of_unknown},
     runtime::{self, Call, StateSender, no_thread},
-    system_host::{SystemHost, host_name},
+    system_host::host_name,
 };
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,14 +71,16 @@ pub struct NodeSettings {
 }
 
 impl NodeBuilder {
-    pub(crate) fn new() -> Self {
+    /// Returns the default settings of a node with other datagrams, stream calls, clocks, randomness or names than the system's.
+    #[doc(hidden)]
+    pub fn on(host: Arc<dyn Host>) -> Self {
         Self {
             settings: NodeSettings {
                 join_timeout: JOIN_TIMEOUT,
                 ..NodeSettings::default()
             },
             error: None,
-            host: Arc::new(SystemHost),
+            host,
             runtime: None,
             defects: Defects::NONE,
         }
@@ -149,13 +151,6 @@ impl NodeBuilder {
     /// Selects the timing of the failure detection: `lan` (the default), `wan` or `local`.
     pub fn profile(mut self, profile: &str) -> Self {
         self.settings.profile = self.parse("profile", profile);
-        self
-    }
-
-    /// Replaces the datagrams, the stream calls, the clocks, the randomness and the resolver of the system.
-    #[doc(hidden)]
-    pub fn host(mut self, host: Arc<dyn Host>) -> Self {
-        self.host = host;
         self
     }
 

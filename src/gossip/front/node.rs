@@ -1,6 +1,6 @@
 //! A running node.
 
-use std::{fmt, net::SocketAddr};
+use std::{fmt, net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
 use weft_agent::address::HostPort;
@@ -11,6 +11,7 @@ use crate::{
     error::ConvertError,
     members,
     runtime::{self, Call, NodeRuntime, NodeThread, RunNode},
+    system_host::SystemHost,
 };
 
 /// A member of a cluster that runs in this process.
@@ -46,7 +47,7 @@ pub struct Node {
 impl Node {
     /// Returns the default settings.
     pub fn builder() -> NodeBuilder {
-        NodeBuilder::new()
+        NodeBuilder::on(Arc::new(SystemHost))
     }
 
     /// Returns its id. Without a data directory, the node takes a new one if another node has the same, or after its removal.

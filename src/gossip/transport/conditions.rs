@@ -78,8 +78,7 @@ impl Handle {
         let (reply, replied) = oneshot::channel();
         let is_met = Box::new(is_met);
         let command = LoopCommand::Until(WaitingCondition { is_met, reply });
-        let sent = self.commands.send(command).await;
-        sent.map_err(|_stopped| Stopped)?;
+        self.send(command).await?;
         replied.await.map_err(|_stopped| Stopped)
     }
 

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::core::{
     membership::MembershipEvent,
-    model::{Instant, NodeId, Vtep},
+    model::{Instant, NodeId, Vtep, inserted},
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
     paths::wireguard_node,
@@ -76,6 +76,7 @@ pub(super) struct EventLoop {
     dialer: Dialer,
     commands: mpsc::Receiver<LoopCommand>,
     calls: JoinSet<Called>,
+    flush_paths: Option<fn(&mut Self)>,
     path_sockets: PathSockets,
     path_calls: JoinSet<(NodeId, SocketAddr, PathCallResult)>,
     plan: watch::Sender<Arc<PathPlan>>,
@@ -124,7 +125,7 @@ impl EventLoop {
         let (revision, revision_seen) = watch::channel(node.history().revision());
         let (transitions, transitions_seen) =
             watch::channel(node.membership().history().revision());
-        let (synced, synced_seen) = watch::channel(node.netdb().networks().collect());
+        let (synced, synced_seen) = watch::channel(inserted(node.netdb().networks()));
         let (stale, stale_seen) = watch::channel(StaleWork::default());
         let (unknown_keys, unknown_keys_seen) = watch::channel(0);
         let (duplicates, duplicates_seen) = watch::channel(None);
@@ -143,6 +144,7 @@ impl EventLoop {
             dialer,
             commands,
             calls: JoinSet::new(),
+            flush_paths: None,
             path_sockets: PathSockets::new(in_tunnels),
             path_calls: JoinSet::new(),
             plan,
@@ -276,6 +278,7 @@ impl EventLoop {
                 f(&mut self.node, now);
                 self.show_synced();
             }
+            LoopCommand::ServePaths(flush) => self.flush_paths = Some(flush),
             LoopCommand::Read(read) => self.with_reads(|reads, source| reads.add(source, read)),
             LoopCommand::Until(condition) => self.conditions.add(condition),
             LoopCommand::Await {
@@ -302,7 +305,7 @@ impl EventLoop {
     }
 
     fn show_synced(&mut self) {
-        let states: SyncStates = self.node.netdb().networks().collect();
+        let states: SyncStates = inserted(self.node.netdb().networks());
         self.synced.send_if_modified(|shown| {
             let differs = *shown != states;
             *shown = states;
@@ -376,7 +379,7 @@ impl EventLoop {
     }
 
     /// Publishes a changed plan, and sends the datagrams and the calls of the paths.
-    fn flush_paths(&mut self) {
+    pub(super) fn flush_paths(&mut self) {
         while self.plan_version != self.node.paths().version() {
             self.plan_version = self.node.paths().version();
             let plan = self.node.paths().plan();
@@ -460,7 +463,9 @@ impl EventLoop {
 
     /// Sends the pending output of the node and notifies waiting callers.
     async fn flush(&mut self) {
-        self.flush_paths();
+        if let Some(flush_paths) = self.flush_paths {
+            flush_paths(self);
+        }
         self.deferred_until
             .take_if(|until| *until <= self.clock.now().instant);
         while self.deferred_until.is_none()

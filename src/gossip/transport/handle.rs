@@ -1,6 +1,7 @@
 //! Sends requests to the node's event loop. The loop owns all state, so no locks are needed.
 
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{
@@ -10,11 +11,12 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    conditions::WaitingCondition, stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher,
+    conditions::WaitingCondition, event_loop::EventLoop, stale::StaleWork,
+    waiting_reads::WaitingRead, watcher::Watcher,
 };
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent},
@@ -29,6 +31,9 @@ use crate::core::{
 /// A function that the loop calls with the node.
 pub(super) type Task = Box<dyn FnOnce(&mut Node, Now) + Send>;
 
+/// The same with a result.
+type Query = Box<dyn FnOnce(&mut Node, Now) -> Box<dyn Any + Send> + Send>;
+
 /// A command for the loop.
 pub(super) enum LoopCommand {
     /// A query or a change.
@@ -39,6 +44,8 @@ pub(super) enum LoopCommand {
     WriteDeferred(Task),
     /// A change of the attached networks. Subscribers to the synchronisation states are notified.
     UpdateAttachments(Task),
+    /// Starts the IO of the paths. The sender names that function, so a program without tunnels does not contain it.
+    ServePaths(fn(&mut EventLoop)),
     /// Waits for changes.
     Read(WaitingRead),
     /// Waits for a state of the node.
@@ -119,16 +126,36 @@ impl Handle {
         command: fn(Task) -> LoopCommand,
         f: impl FnOnce(&mut Node, Now) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        let (reply, replied) = oneshot::channel();
-        let command = command(Box::new(move |node, now| {
-            // The caller may have stopped waiting.
-            let _ = reply.send(f(node, now));
-        }));
-        self.commands
-            .send(command)
-            .await
-            .map_err(|_stopped| Stopped)?;
-        replied.await.map_err(|_stopped| Stopped)
+        let answer = self.submit_any(command, Box::new(move |node, now| Box::new(f(node, now))));
+        let answer = answer.await?.downcast();
+        Ok(*answer.unwrap_or_else(|_other| unreachable!("the loop returns the result of `f`")))
+    }
+
+    /// Neither generic nor `async`: each of the many callers would get a copy of the channel's code.
+    fn submit_any(
+        &self,
+        command: fn(Task) -> LoopCommand,
+        query: Query,
+    ) -> BoxFuture<'_, Result<Box<dyn Any + Send>, Stopped>> {
+        Box::pin(async move {
+            let (reply, replied) = oneshot::channel();
+            let task: Task = Box::new(move |node, now| {
+                // The caller may have stopped waiting.
+                let _ = reply.send(query(node, now));
+            });
+            self.send(command(task)).await?;
+            replied.await.map_err(|_stopped| Stopped)
+        })
+    }
+
+    /// Queues a command.
+    pub(super) fn send(&self, command: LoopCommand) -> BoxFuture<'_, Result<(), Stopped>> {
+        Box::pin(async {
+            self.commands
+                .send(command)
+                .await
+                .map_err(|_stopped| Stopped)
+        })
     }
 
     /// Returns the factor by which the overload of this node slows its failure detection down; 1 without overload.
@@ -339,8 +366,7 @@ impl Handle {
             limit,
             reply,
         };
-        let sent = self.commands.send(command).await;
-        sent.map_err(|_stopped| Stopped)?;
+        self.send(command).await?;
         ended.await.map_err(|_stopped| Stopped)
     }
 

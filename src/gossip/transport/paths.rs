@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::handle::{Handle, LoopCommand, Stopped};
+use super::{
+    event_loop::EventLoop,
+    handle::{Handle, LoopCommand, Stopped},
+};
 use crate::core::{
     model::NodeId,
     paths::WireguardRecord,
@@ -20,6 +23,8 @@ impl Handle {
         settings: PathSettings,
         earlier: PathPlan,
     ) -> Result<PathPlan, Stopped> {
+        self.send(LoopCommand::ServePaths(EventLoop::flush_paths))
+            .await?;
         self.ask(move |node, now| {
             node.enable_paths(now, settings, earlier);
             node.paths().plan()
@@ -40,6 +45,8 @@ impl Handle {
 
     /// Continues with what earlier runs have learnt about the pairs.
     pub async fn restore_path_history(&self, history: PathHistory) -> Result<(), Stopped> {
+        self.send(LoopCommand::ServePaths(EventLoop::flush_paths))
+            .await?;
         self.ask(move |node, _| node.restore_path_history(&history))
             .await
     }

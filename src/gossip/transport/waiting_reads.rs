@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
 use crate::core::{
-    model::NetworkId,
+    model::{NetworkId, inserted},
     netdb::SyncState,
     watch::{ChangeBatch, ChangeHistory, EntryScope, Lagged, WatchFilter},
 };
@@ -70,13 +70,13 @@ impl WaitingReads {
         let Ok(networks) = source.history.networks_since(self.checked) else {
             return self.check_all(source);
         };
-        let networks: BTreeSet<_> = networks.map(Some).chain([None]).collect();
+        let networks: BTreeSet<_> = inserted(networks.map(Some).chain([None]));
         self.check(source, networks);
     }
 
     /// Checks all reads, for example after a change of the synchronisation states.
     pub(super) fn check_all(&mut self, source: &ReadSource<'_>) {
-        self.check(source, self.reads.keys().copied().collect());
+        self.check(source, inserted(self.reads.keys().copied()));
     }
 
     fn check(&mut self, source: &ReadSource<'_>, networks: BTreeSet<Option<NetworkId>>) {

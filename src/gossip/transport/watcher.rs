@@ -1,5 +1,6 @@
 //! Subscription to changes of the network database.
 
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::{
@@ -61,28 +62,34 @@ impl Watcher {
 
     /// Waits for the next event. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatcherEvent, Stopped> {
-        let reader = &mut self.reader;
-        loop {
-            if let Some(change) = self.changes.next() {
-                return Ok(WatcherEvent::Change(change));
+        self.next_event().await
+    }
+
+    fn next_event(&mut self) -> BoxFuture<'_, Result<WatcherEvent, Stopped>> {
+        Box::pin(async move {
+            let reader = &mut self.reader;
+            loop {
+                if let Some(change) = self.changes.next() {
+                    return Ok(WatcherEvent::Change(change));
+                }
+                if let Some((network, state)) = reader.filter.network.zip(self.new_state.take()) {
+                    return Ok(WatcherEvent::State { network, state });
+                }
+                if self.needs_snapshot {
+                    let (entries, revision) =
+                        reader.handle.list_filtered(reader.filter.clone()).await?;
+                    (reader.after, reader.known) = (revision, None);
+                    self.needs_snapshot = false;
+                    return Ok(WatcherEvent::Snapshot { entries, revision });
+                }
+                let Ok(read) = reader.next().await? else {
+                    self.needs_snapshot = true;
+                    return Ok(WatcherEvent::Lagged);
+                };
+                self.changes = read.batch.changes.into_iter();
+                self.new_state = read.new_state;
             }
-            if let Some((network, state)) = reader.filter.network.zip(self.new_state.take()) {
-                return Ok(WatcherEvent::State { network, state });
-            }
-            if self.needs_snapshot {
-                let (entries, revision) =
-                    reader.handle.list_filtered(reader.filter.clone()).await?;
-                (reader.after, reader.known) = (revision, None);
-                self.needs_snapshot = false;
-                return Ok(WatcherEvent::Snapshot { entries, revision });
-            }
-            let Ok(read) = reader.next().await? else {
-                self.needs_snapshot = true;
-                return Ok(WatcherEvent::Lagged);
-            };
-            self.changes = read.batch.changes.into_iter();
-            self.new_state = read.new_state;
-        }
+        })
     }
 }
 
@@ -126,28 +133,33 @@ impl ChangeReader {
     }
 
     /// Sends the next read. It wakes the event loop only if there may be an answer already.
-    async fn send_read(&self) -> Result<oneshot::Receiver<Result<ReadChanges, Lagged>>, Stopped> {
-        let (reply, request) = oneshot::channel();
-        let read = WaitingRead {
-            after: self.after,
-            filter: self.filter.clone(),
-            scope: self.handle.scope,
-            known: self.known,
-            reply,
-        };
-        let Handle {
-            commands, reads, ..
-        } = &self.handle;
-        match reads.try_send(read) {
-            Ok(()) if self.is_current() => {}
-            // If the queue of commands is full, the loop is awake.
-            Ok(()) => drop(commands.try_send(LoopCommand::Do(Box::new(|_, _| {})))),
-            Err(full) => {
-                let sent = commands.send(LoopCommand::Read(full.into_inner())).await;
-                sent.map_err(|_stopped| Stopped)?;
+    fn send_read(
+        &self,
+    ) -> BoxFuture<'_, Result<oneshot::Receiver<Result<ReadChanges, Lagged>>, Stopped>> {
+        Box::pin(async move {
+            let (reply, request) = oneshot::channel();
+            let read = WaitingRead {
+                after: self.after,
+                filter: self.filter.clone(),
+                scope: self.handle.scope,
+                known: self.known,
+                reply,
+            };
+            let Handle {
+                commands, reads, ..
+            } = &self.handle;
+            match reads.try_send(read) {
+                Ok(()) if self.is_current() => {}
+                // If the queue of commands is full, the loop is awake.
+                Ok(()) => drop(commands.try_send(LoopCommand::Do(Box::new(|_, _| {})))),
+                Err(full) => {
+                    self.handle
+                        .send(LoopCommand::Read(full.into_inner()))
+                        .await?
+                }
             }
-        }
-        Ok(request)
+            Ok(request)
+        })
     }
 
     /// Returns whether this reader has all changes and states that the event loop has published.

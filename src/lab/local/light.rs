@@ -12,7 +12,7 @@ use weft_agent::Defects;
 use weft_api::http::{self, UnixServer};
 use weft_daemon::{clock_step, host::DaemonHost};
 use weft_dataplane::defects;
-use weft_gossip::Node;
+use weft_gossip::NodeBuilder;
 
 /// The first argument with which the program calls [`run`].
 pub const ARGUMENT: &str = "lab-light-node";
@@ -50,8 +50,7 @@ async fn serve_node() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut tasks = JoinSet::new();
     tasks.spawn(clock_step::follow(clock_step::file(Path::new(socket))));
-    let builder = Node::builder()
-        .host(Arc::new(DaemonHost))
+    let builder = NodeBuilder::on(Arc::new(DaemonHost))
         .defects(Defects(defects::is_active))
         .secret(env::var("WEFT_SECRET").context("WEFT_SECRET")?)
         .name(name)

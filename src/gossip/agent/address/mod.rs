@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, TryFutureExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, TryFutureExt, future::BoxFuture, stream::FuturesUnordered};
 use ipnet::IpNet;
 use tokio::{
     net::TcpStream,
@@ -121,83 +121,87 @@ pub async fn until_available(
 }
 
 /// Chooses the address to advertise. Waits while the host has none.
-pub async fn choose(
-    settings: &AddressSettings,
+pub fn choose<'a>(
+    settings: &'a AddressSettings,
     listening: SocketAddr,
-    (node, remembered): (NodeId, &[MemberUpdate]),
-) -> Advertised {
-    let present = remembered
-        .iter()
-        .filter(|it| it.identity.node == node || it.state != MemberStatus::Left);
-    let (own, others): (Vec<_>, Vec<_>) = present
-        .map(|member| member.identity)
-        .partition(|identity| identity.node == node);
-    let former = own.first().map(|identity| identity.addr);
-    let advertised = |address, fixed_by| Advertised {
-        address,
-        former,
-        listening,
-        fixed_by,
-    };
-    let members: Vec<SocketAddr> = others.iter().map(|identity| identity.addr).collect();
-    let host = &*settings.host;
-    if let Some(own) = &settings.advertise {
-        let (ip, port) = match own {
-            OwnAddress::Fixed { ip, port } => (*ip, *port),
-            OwnAddress::Name(name) => (
-                address_of_name(host, name, listening, former, &members).await,
-                name.port,
-            ),
+    (node, remembered): (NodeId, &'a [MemberUpdate]),
+) -> BoxFuture<'a, Advertised> {
+    Box::pin(async move {
+        let present = remembered
+            .iter()
+            .filter(|it| it.identity.node == node || it.state != MemberStatus::Left);
+        let (own, others): (Vec<_>, Vec<_>) = present
+            .map(|member| member.identity)
+            .partition(|identity| identity.node == node);
+        let former = own.first().map(|identity| identity.addr);
+        let advertised = |address, fixed_by| Advertised {
+            address,
+            former,
+            listening,
+            fixed_by,
         };
-        let address = SocketAddr::new(ip, port.unwrap_or(listening.port()));
-        return advertised(address, Some("--advertise"));
-    }
-    if !listening.ip().is_unspecified() {
-        return advertised(listening, Some("--listen"));
-    }
-    let last = former.filter(|address| accepts(listening, address.ip()));
-    let (log, mut is_logged) = (RetryLog::default(), false);
-    let ip = loop {
-        // Release 0.2.0 may have selected IPv6 in a cluster that uses IPv4.
-        let has_wrong_family = |ip: &IpAddr| {
-            let is_routed = |to: &SocketAddr| to.is_ipv4() && source_towards(to.ip()).is_ok();
-            ip.is_ipv6() && !members.is_empty() && members.iter().all(is_routed)
-        };
-        let found = match last
-            .map(|it| it.ip())
-            .filter(|ip| is_own(*ip) && !has_wrong_family(ip))
-        {
-            Some(ip) => Some((ip, "the address of the last run")),
-            None => {
-                let seeds = resolve(host, &settings.seeds, &log).await;
-                RouteTargets {
-                    dialer: None,
-                    listening,
-                    seeds,
-                    members: &members,
-                    last,
+        let members: Vec<SocketAddr> = others.iter().map(|identity| identity.addr).collect();
+        let host = &*settings.host;
+        if let Some(own) = &settings.advertise {
+            let (ip, port) = match own {
+                OwnAddress::Fixed { ip, port } => (*ip, *port),
+                OwnAddress::Name(name) => (
+                    address_of_name(host, name, listening, former, &members).await,
+                    name.port,
+                ),
+            };
+            let address = SocketAddr::new(ip, port.unwrap_or(listening.port()));
+            return advertised(address, Some("--advertise"));
+        }
+        if !listening.ip().is_unspecified() {
+            return advertised(listening, Some("--listen"));
+        }
+        let last = former.filter(|address| accepts(listening, address.ip()));
+        let (log, mut is_logged) = (RetryLog::default(), false);
+        let ip = loop {
+            // Release 0.2.0 may have selected IPv6 in a cluster that uses IPv4.
+            let has_wrong_family = |ip: &IpAddr| {
+                let is_routed = |to: &SocketAddr| to.is_ipv4() && source_towards(to.ip()).is_ok();
+                ip.is_ipv6() && !members.is_empty() && members.iter().all(is_routed)
+            };
+            let found = match last
+                .map(|it| it.ip())
+                .filter(|ip| is_own(*ip) && !has_wrong_family(ip))
+            {
+                Some(ip) => Some((ip, "the address of the last run")),
+                None => {
+                    let seeds = resolve(host, &settings.seeds, &log).await;
+                    RouteTargets {
+                        dialer: None,
+                        listening,
+                        seeds,
+                        members: &members,
+                        last,
+                    }
+                    .select()
+                    .await
                 }
-                .select()
-                .await
+            };
+            if let Some((ip, reason)) = found {
+                tracing::info!(address = %ip, reason, "selected the address of this node");
+                if members.is_empty() && settings.seeds.is_empty() {
+                    name_alternatives(ip);
+                }
+                break ip;
             }
+            if let Some(last) = last {
+                // The containers of this host work without the other nodes.
+                break last.ip();
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!(
+                    "this host has no IP address yet; the node starts once there is one"
+                );
+            }
+            sleep(CHECK_EVERY).await;
         };
-        if let Some((ip, reason)) = found {
-            tracing::info!(address = %ip, reason, "selected the address of this node");
-            if members.is_empty() && settings.seeds.is_empty() {
-                name_alternatives(ip);
-            }
-            break ip;
-        }
-        if let Some(last) = last {
-            // The containers of this host work without the other nodes.
-            break last.ip();
-        }
-        if !std::mem::replace(&mut is_logged, true) {
-            tracing::warn!("this host has no IP address yet; the node starts once there is one");
-        }
-        sleep(CHECK_EVERY).await;
-    };
-    advertised(SocketAddr::new(ip, listening.port()), None)
+        advertised(SocketAddr::new(ip, listening.port()), None)
+    })
 }
 
 fn accepts(listening: SocketAddr, ip: IpAddr) -> bool {

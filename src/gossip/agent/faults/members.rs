@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use weft_protocol::{
     fault::{FaultCode, FaultSubject, NodeFault, list},
-    model::{Name, NodeId},
+    model::{Name, NodeId, inserted},
     node::{ClockComparison, NodeStats},
 };
 use weft_transport::streams::Tls;
@@ -116,7 +116,7 @@ pub struct BorrowedNodeNames<'a>(BTreeMap<NodeId, &'a Name>);
 impl<'a> BorrowedNodeNames<'a> {
     pub fn of(members: &'a [NamedMember]) -> Self {
         let named = |view: &'a NamedMember| Some((view.member.node, view.name.as_ref()?));
-        Self(members.iter().filter_map(named).collect())
+        Self(inserted(members.iter().filter_map(named)))
     }
 
     fn name_of(&self, node: NodeId) -> String {

@@ -392,19 +392,21 @@ impl Drop for StartTasks {
 }
 
 /// Publishes the entries of the former start, the labels and the name.
-async fn publish_own_entries(running: &RunningNode) -> Result<(), AgentError> {
-    let lock = running.agent.entry_locks.lock(NetworkId::BUILT_IN).await;
-    running
-        .tables
-        .restore(NetworkId::BUILT_IN, Vec::new())
-        .await?;
-    drop(lock);
-    let wire = format!("wire.{NEWEST}");
-    let capabilities = [wire.as_str(), BUILT_IN_CAPABILITY, LIGHT_CAPABILITY].map(Name::new);
-    running
-        .members
-        .publish_start(capabilities.into_iter().collect::<Result<_, _>>()?)
-        .await
+fn publish_own_entries(running: &RunningNode) -> BoxFuture<'_, Result<(), AgentError>> {
+    Box::pin(async move {
+        let lock = running.agent.entry_locks.lock(NetworkId::BUILT_IN).await;
+        running
+            .tables
+            .restore(NetworkId::BUILT_IN, Vec::new())
+            .await?;
+        drop(lock);
+        let wire = format!("wire.{NEWEST}");
+        let capabilities = [wire.as_str(), BUILT_IN_CAPABILITY, LIGHT_CAPABILITY].map(Name::new);
+        running
+            .members
+            .publish_start(capabilities.into_iter().collect::<Result<_, _>>()?)
+            .await
+    })
 }
 
 async fn retry_removals(agent: Agent) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_protocol::{
-    model::{Name, NetworkId, NodeId},
+    model::{Name, NetworkId, NodeId, inserted},
     tables::CAPABILITIES,
 };
 use weft_transport::{Handle, Stopped};
@@ -22,7 +22,7 @@ pub async fn of_live_nodes(handle: &Handle) -> Result<BTreeMap<NodeId, Vec<Name>
         row.record.capabilities.truncate(CAPABILITIES_MAX);
         (row.key, row.record.capabilities)
     });
-    Ok(capabilities.collect())
+    Ok(inserted(capabilities))
 }
 
 /// Removes the light nodes from a list. They answer no request about networks.

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::BoxFuture;
 use weft_protocol::{
     model::{
         CapabilitiesRecord, LabelChange, Labels, LabelsRecord, Name, NetworkId, NodeId, NodeRecord,
-        TableEntry,
+        TableEntry, inserted,
     },
     tables::{CAPABILITIES, LABELS, NODES},
 };
@@ -28,9 +29,11 @@ impl Members {
     }
 
     /// Returns the labels of all live nodes that have any, including this one.
-    pub async fn node_labels(&self) -> Result<BTreeMap<NodeId, Labels>, Stopped> {
-        let rows = self.agent.handle.rows(LABELS).await?.into_iter();
-        Ok(rows.map(|row| (row.key, row.record.labels)).collect())
+    pub fn node_labels(&self) -> BoxFuture<'_, Result<BTreeMap<NodeId, Labels>, Stopped>> {
+        Box::pin(async move {
+            let rows = self.agent.handle.rows(LABELS).await?.into_iter();
+            Ok(inserted(rows.map(|row| (row.key, row.record.labels))))
+        })
     }
 
     /// Changes labels of this node in the given order, all or none. Returns the new labels.

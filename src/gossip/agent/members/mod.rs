@@ -9,10 +9,11 @@ mod watch;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use weft_protocol::{
     membership::{MemberStatus, TransitionCause},
-    model::{Labels, Name, NetworkId, NodeId},
+    model::{Labels, Name, NetworkId, NodeId, inserted},
     stale::AwayMember,
     tables::{MEMBERS, NODES},
 };
@@ -142,45 +143,49 @@ impl Members {
         }
     }
 
-    async fn list_at(&self) -> Result<(Vec<NamedMember>, u64), AgentError> {
-        let handle = &self.agent.handle;
-        let (mut members, revision) = handle.members_at().await?;
-        members.retain(|member| {
-            member.ours || member.state != MemberStatus::Left || !member.node.is_ephemeral()
-        });
-        let records = handle.rows(NODES).await?.into_iter();
-        let mut versions: BTreeMap<_, _> =
-            records.map(|row| (row.key, row.record.version)).collect();
-        let mut labels = self.node_labels().await?;
-        if !versions.contains_key(&self.agent.node) {
-            labels.insert(self.agent.node, self.labels().await?);
-        }
-        let mut capabilities = capabilities::of_live_nodes(handle).await?;
-        let names = self.names().await?;
-        let away = handle.away_members().await?.into_iter();
-        let away = away.filter(|member| member.endpoints > 0);
-        let away: BTreeMap<_, _> = away.map(|member| (member.node, member)).collect();
-        let views = members.into_iter().map(|member| NamedMember {
-            name: (names.get(&member.node).cloned()).or_else(|| self.last_name(member.node)),
-            version: versions.remove(&member.node),
-            labels: labels.remove(&member.node).unwrap_or_default(),
-            capabilities: capabilities.remove(&member.node).unwrap_or_default(),
-            is_leader: false,
-            is_voter: false,
-            last: member.last.map(|last| self.with_name(last, &names)),
-            away: away.get(&member.node).copied(),
-            member,
-        });
-        Ok((views.collect(), revision))
+    fn list_at(&self) -> BoxFuture<'_, Result<(Vec<NamedMember>, u64), AgentError>> {
+        Box::pin(async move {
+            let handle = &self.agent.handle;
+            let (mut members, revision) = handle.members_at().await?;
+            members.retain(|member| {
+                member.ours || member.state != MemberStatus::Left || !member.node.is_ephemeral()
+            });
+            let records = handle.rows(NODES).await?.into_iter();
+            let mut versions: BTreeMap<_, _> =
+                inserted(records.map(|row| (row.key, row.record.version)));
+            let mut labels = self.node_labels().await?;
+            if !versions.contains_key(&self.agent.node) {
+                labels.insert(self.agent.node, self.labels().await?);
+            }
+            let mut capabilities = capabilities::of_live_nodes(handle).await?;
+            let names = self.names().await?;
+            let away = handle.away_members().await?.into_iter();
+            let away = away.filter(|member| member.endpoints > 0);
+            let away: BTreeMap<_, _> = inserted(away.map(|member| (member.node, member)));
+            let views = members.into_iter().map(|member| NamedMember {
+                name: (names.get(&member.node).cloned()).or_else(|| self.last_name(member.node)),
+                version: versions.remove(&member.node),
+                labels: labels.remove(&member.node).unwrap_or_default(),
+                capabilities: capabilities.remove(&member.node).unwrap_or_default(),
+                is_leader: false,
+                is_voter: false,
+                last: member.last.map(|last| self.with_name(last, &names)),
+                away: away.get(&member.node).copied(),
+                member,
+            });
+            Ok((views.collect(), revision))
+        })
     }
 
     /// Returns the names of the members. The record of a down node is hidden, so its name comes from its admission.
-    pub async fn names(&self) -> Result<BTreeMap<NodeId, Name>, Stopped> {
-        let mut names = self.agent.registered_names().await?;
-        // With a shared secret, a node without a disk is registered under its id.
-        names.retain(|node, _| !self.agent.has_secret() || !node.is_ephemeral());
-        names.extend(self.agent.node_names().await?);
-        Ok(names)
+    pub fn names(&self) -> BoxFuture<'_, Result<BTreeMap<NodeId, Name>, Stopped>> {
+        Box::pin(async move {
+            let mut names = self.agent.registered_names().await?;
+            // With a shared secret, a node without a disk is registered under its id.
+            names.retain(|node, _| !self.agent.has_secret() || !node.is_ephemeral());
+            names.extend(self.agent.node_names().await?);
+            Ok(names)
+        })
     }
 
     /// Adds the names of their members and reporters to state changes.

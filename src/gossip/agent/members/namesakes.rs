@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::{future::BoxFuture, future::try_join_all};
 use tokio::{sync::OnceCell, time::timeout};
 use weft_protocol::{
     fault::{FaultCode, FaultSubject, NodeFault, Severity},
@@ -39,44 +39,48 @@ impl Namesakes {
     }
 
     /// Waits until each other member with this name is down or has answered, for a limited time. Only the first call does that.
-    pub(crate) async fn until_predecessors_are_down(&self) -> Result<(), Stopped> {
-        let wait = || {
-            Box::pin(async {
-                let rows = self.handle.rows(NODES).await?.into_iter();
-                let namesakes =
-                    rows.filter(|row| row.record.name == self.name && row.key != self.node);
-                let decided = try_join_all(Vec::from_iter(
-                    namesakes.map(|row| self.until_decided(row.key)),
-                ));
-                // After the time limit, the status reports the duplicate.
-                timeout(DOWN_WITHIN, decided)
-                    .await
-                    .map_or(Ok(()), |decided| decided.map(drop))
-            })
-        };
-        self.predecessors_are_down
-            .get_or_try_init(wait)
-            .await
-            .copied()
+    pub(crate) fn until_predecessors_are_down(&self) -> BoxFuture<'_, Result<(), Stopped>> {
+        Box::pin(async move {
+            let wait = || {
+                Box::pin(async {
+                    let rows = self.handle.rows(NODES).await?.into_iter();
+                    let namesakes =
+                        rows.filter(|row| row.record.name == self.name && row.key != self.node);
+                    let decided = try_join_all(Vec::from_iter(
+                        namesakes.map(|row| self.until_decided(row.key)),
+                    ));
+                    // After the time limit, the status reports the duplicate.
+                    timeout(DOWN_WITHIN, decided)
+                        .await
+                        .map_or(Ok(()), |decided| decided.map(drop))
+                })
+            };
+            self.predecessors_are_down
+                .get_or_try_init(wait)
+                .await
+                .copied()
+        })
     }
 
-    async fn until_decided(&self, node: NodeId) -> Result<(), Stopped> {
-        let Some(address) = self.handle.address(node).await? else {
-            return Ok(());
-        };
-        let is_down = self
-            .handle
-            .until(move |own, _| !own.membership().is_alive(node));
-        let answers = async {
-            self.dialer
-                .node_at(address, DOWN_WITHIN)
-                .await
-                .is_ok_and(|there| there == node)
-        };
-        tokio::select! {
-            down = is_down => down,
-            true = answers => Ok(()),
-        }
+    fn until_decided(&self, node: NodeId) -> BoxFuture<'_, Result<(), Stopped>> {
+        Box::pin(async move {
+            let Some(address) = self.handle.address(node).await? else {
+                return Ok(());
+            };
+            let is_down = self
+                .handle
+                .until(move |own, _| !own.membership().is_alive(node));
+            let answers = async {
+                self.dialer
+                    .node_at(address, DOWN_WITHIN)
+                    .await
+                    .is_ok_and(|there| there == node)
+            };
+            tokio::select! {
+                down = is_down => down,
+                true = answers => Ok(()),
+            }
+        })
     }
 
     /// Returns the fault if a running member has the name of this node.

@@ -13,6 +13,7 @@ use std::{
 
 use futures_util::{
     StreamExt,
+    future::BoxFuture,
     future::{join_all, try_join_all},
     stream::FuturesUnordered,
 };
@@ -26,7 +27,7 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_protocol::{
     fault::FaultCode,
     membership::{MemberStatus, MemberUpdate},
-    model::NetworkId,
+    model::{NetworkId, inserted},
     node::{MEMBERS_REQUEST, decode_member_list},
 };
 use weft_transport::{
@@ -154,60 +155,66 @@ impl SeedSearch {
     }
 
     /// Asks the addresses of a seed. While some are pending, it resolves the name again, because its first answer may be stale.
-    async fn ask_seed(&self, round: &SearchRound, seed: &HostPort) -> Result<Vec<String>, Stopped> {
-        let mut addresses = loop {
-            let found = timeout_at(round.deadline(), self.lookup(seed)).await;
-            let error = match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok(addresses) => break addresses,
-                Err(error) => error,
-            };
-            self.record_addresses(seed, &[]);
-            let answer = if error.kind() == io::ErrorKind::NotFound {
-                SeedAnswer::Refused
-            } else {
-                SeedAnswer::Silent
-            };
-            if !self.is_retried(round, answer).await? {
-                return Ok(Vec::from_iter(
-                    (answer == SeedAnswer::Silent).then(|| format!("{seed} ({error})")),
-                ));
-            }
-            sleep(RETRY_AFTER).await;
-        };
-        let resolve_again = || {
-            Box::pin(async {
-                sleep(RESOLVE_EVERY).await;
-                if !self.is_retried(round, SeedAnswer::Refused).await? {
-                    return std::future::pending().await;
+    fn ask_seed<'a>(
+        &'a self,
+        round: &'a SearchRound,
+        seed: &'a HostPort,
+    ) -> BoxFuture<'a, Result<Vec<String>, Stopped>> {
+        Box::pin(async move {
+            let mut addresses = loop {
+                let found = timeout_at(round.deadline(), self.lookup(seed)).await;
+                let error = match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                    Ok(addresses) => break addresses,
+                    Err(error) => error,
+                };
+                self.record_addresses(seed, &[]);
+                let answer = if error.kind() == io::ErrorKind::NotFound {
+                    SeedAnswer::Refused
+                } else {
+                    SeedAnswer::Silent
+                };
+                if !self.is_retried(round, answer).await? {
+                    return Ok(Vec::from_iter(
+                        (answer == SeedAnswer::Silent).then(|| format!("{seed} ({error})")),
+                    ));
                 }
-                Ok(self.lookup(seed).await.unwrap_or_default())
-            })
-        };
-        let mut resolved = resolve_again();
-        let mut requests = FuturesUnordered::new();
-        let mut silent = Vec::new();
-        loop {
-            self.record_addresses(seed, &addresses);
-            addresses.retain(|address| !self.search.advertised.reaches_this_node(*address));
-            addresses.shuffle(&mut self.search.host.entropy());
-            for address in std::mem::take(&mut addresses) {
-                requests.extend(
-                    round
-                        .turn_of(address)
-                        .map(|turn| self.ask_in_round(round, address, turn)),
-                );
-            }
-            tokio::select! {
-                answer = requests.next() => match answer {
-                    Some(answer) => silent.extend(answer?.map(|address| address.to_string())),
-                    None => return Ok(silent),
-                },
-                found = &mut resolved => {
-                    addresses = found?;
-                    resolved = resolve_again();
+                sleep(RETRY_AFTER).await;
+            };
+            let resolve_again = || {
+                Box::pin(async {
+                    sleep(RESOLVE_EVERY).await;
+                    if !self.is_retried(round, SeedAnswer::Refused).await? {
+                        return std::future::pending().await;
+                    }
+                    Ok(self.lookup(seed).await.unwrap_or_default())
+                })
+            };
+            let mut resolved = resolve_again();
+            let mut requests = FuturesUnordered::new();
+            let mut silent = Vec::new();
+            loop {
+                self.record_addresses(seed, &addresses);
+                addresses.retain(|address| !self.search.advertised.reaches_this_node(*address));
+                addresses.shuffle(&mut self.search.host.entropy());
+                for address in std::mem::take(&mut addresses) {
+                    requests.extend(
+                        round
+                            .turn_of(address)
+                            .map(|turn| self.ask_in_round(round, address, turn)),
+                    );
+                }
+                tokio::select! {
+                    answer = requests.next() => match answer {
+                        Some(answer) => silent.extend(answer?.map(|address| address.to_string())),
+                        None => return Ok(silent),
+                    },
+                    found = &mut resolved => {
+                        addresses = found?;
+                        resolved = resolve_again();
+                    }
                 }
             }
-        }
+        })
     }
 
     fn record_addresses(&self, seed: &HostPort, addresses: &[SocketAddr]) {
@@ -293,91 +300,100 @@ impl SeedSearch {
         }
     }
 
-    async fn ask_next(&self, is_alone: bool) -> Result<(), Stopped> {
-        let seeds = self.search.seeds.borrow().clone();
-        let found = join_all(seeds.iter().map(|seed| self.lookup(seed))).await;
-        let resolved = seeds
-            .iter()
-            .zip(found)
-            .map(|(seed, found)| (seed.to_string(), found.into_iter().flatten().collect()));
-        self.findings().resolved = resolved.collect();
-        let mut addresses: BTreeSet<SocketAddr> = self
-            .findings()
-            .resolved
-            .values()
-            .flatten()
-            .copied()
-            .collect();
-        if is_alone {
-            addresses.extend(self.remembered().await);
-        }
-        if !addresses.is_empty() {
-            for (_, address) in self.search.handle.live_members().await? {
-                addresses.remove(&address);
+    fn ask_next(&self, is_alone: bool) -> BoxFuture<'_, Result<(), Stopped>> {
+        Box::pin(async move {
+            let seeds = self.search.seeds.borrow().clone();
+            let found = join_all(seeds.iter().map(|seed| self.lookup(seed))).await;
+            let resolved = seeds
+                .iter()
+                .zip(found)
+                .map(|(seed, found)| (seed.to_string(), found.into_iter().flatten().collect()));
+            self.findings().resolved = inserted(resolved);
+            let mut addresses: BTreeSet<SocketAddr> = self
+                .findings()
+                .resolved
+                .values()
+                .flatten()
+                .copied()
+                .collect();
+            if is_alone {
+                addresses.extend(self.remembered().await);
             }
-        }
-        addresses.retain(|address| !self.search.advertised.reaches_this_node(*address));
-        self.findings()
-            .answers
-            .retain(|address, _| addresses.contains(address));
-        let mut addresses = Vec::from_iter(addresses);
-        addresses.shuffle(&mut self.search.host.entropy());
-        addresses
-            .sort_by_cached_key(|address| self.findings().answers.get(address).map(|(_, at)| *at));
-        // A node that is alone shows no entry of the others, so it does not spare its requests.
-        addresses.truncate(if is_alone {
-            CONCURRENT_REQUESTS_MAX
-        } else {
-            ASKED_AT_ONCE
-        });
-        // Both groups report each other only while these requests continue.
-        let guard = self.search.dialer.tls().allocator_guard();
-        for (_, address) in guard.into_iter().flat_map(AllocatorGuard::others) {
-            if address.port() != 0 && !addresses.contains(&address) {
-                addresses.push(address);
+            if !addresses.is_empty() {
+                for (_, address) in self.search.handle.live_members().await? {
+                    addresses.remove(&address);
+                }
             }
-        }
-        let requests = addresses
-            .into_iter()
-            .map(|address| self.ask(address, ANSWER_WITHIN));
-        try_join_all(Vec::from_iter(requests)).await.map(drop)
+            addresses.retain(|address| !self.search.advertised.reaches_this_node(*address));
+            self.findings()
+                .answers
+                .retain(|address, _| addresses.contains(address));
+            let mut addresses = Vec::from_iter(addresses);
+            addresses.shuffle(&mut self.search.host.entropy());
+            addresses.sort_by_cached_key(|address| {
+                self.findings().answers.get(address).map(|(_, at)| *at)
+            });
+            // A node that is alone shows no entry of the others, so it does not spare its requests.
+            addresses.truncate(if is_alone {
+                CONCURRENT_REQUESTS_MAX
+            } else {
+                ASKED_AT_ONCE
+            });
+            // Both groups report each other only while these requests continue.
+            let guard = self.search.dialer.tls().allocator_guard();
+            for (_, address) in guard.into_iter().flat_map(AllocatorGuard::others) {
+                if address.port() != 0 && !addresses.contains(&address) {
+                    addresses.push(address);
+                }
+            }
+            let requests = addresses
+                .into_iter()
+                .map(|address| self.ask(address, ANSWER_WITHIN));
+            try_join_all(Vec::from_iter(requests)).await.map(drop)
+        })
     }
 
-    async fn ask(&self, address: SocketAddr, limit: Duration) -> Result<SeedAnswer, Stopped> {
-        self.findings()
-            .answers
-            .entry(address)
-            .or_insert((SeedAnswer::Silent, Instant::now()));
-        let answer = match self.search.node_within(address, limit).await {
-            // A load balancer or NAT may lead to this node itself.
-            Ok(there) if there == self.search.dialer.tls().node() => {
-                let reply = self
-                    .search
-                    .dialer
-                    .call_directly(there, address, Service::Sync, MEMBERS_REQUEST, limit)
-                    .await;
-                if let Ok(Ok(members)) = reply.map(|reply| decode_member_list(&reply)) {
-                    self.check_id_in(&members, true).await?;
-                }
-                SeedAnswer::Member
-            }
-            Ok(there) if self.search.handle.is_alive(there).await? => SeedAnswer::Member,
-            Ok(there) => match self.search.members_of(there, address, limit).await {
-                Ok(members) => {
-                    tracing::debug!(%address, "found a member, received its member list");
-                    self.check_id_in(&members, false).await?;
-                    self.search.handle.meet(there, members).await?;
-                    self.contacted.cancel();
+    fn ask(
+        &self,
+        address: SocketAddr,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<SeedAnswer, Stopped>> {
+        Box::pin(async move {
+            self.findings()
+                .answers
+                .entry(address)
+                .or_insert((SeedAnswer::Silent, Instant::now()));
+            let answer = match self.search.node_within(address, limit).await {
+                // A load balancer or NAT may lead to this node itself.
+                Ok(there) if there == self.search.dialer.tls().node() => {
+                    let reply = self
+                        .search
+                        .dialer
+                        .call_directly(there, address, Service::Sync, MEMBERS_REQUEST, limit)
+                        .await;
+                    if let Ok(Ok(members)) = reply.map(|reply| decode_member_list(&reply)) {
+                        self.check_id_in(&members, true).await?;
+                    }
                     SeedAnswer::Member
                 }
+                Ok(there) if self.search.handle.is_alive(there).await? => SeedAnswer::Member,
+                Ok(there) => match self.search.members_of(there, address, limit).await {
+                    Ok(members) => {
+                        tracing::debug!(%address, "found a member, received its member list");
+                        self.check_id_in(&members, false).await?;
+                        self.search.handle.meet(there, members).await?;
+                        self.contacted.cancel();
+                        SeedAnswer::Member
+                    }
+                    Err(error) => SeedAnswer::of(&error),
+                },
                 Err(error) => SeedAnswer::of(&error),
-            },
-            Err(error) => SeedAnswer::of(&error),
-        };
-        self.findings()
-            .answers
-            .insert(address, (answer, Instant::now()));
-        Ok(answer)
+            };
+            self.findings()
+                .answers
+                .insert(address, (answer, Instant::now()));
+            Ok(answer)
+        })
     }
 
     /// Asks a member why this node receives no datagrams. It may still answer on streams, so this node is not alone.
@@ -432,8 +448,8 @@ impl SeedSearch {
             .collect()
     }
 
-    async fn lookup(&self, seed: &HostPort) -> io::Result<Vec<SocketAddr>> {
-        lookup_seed(&*self.search.host, seed).await
+    fn lookup<'a>(&'a self, seed: &'a HostPort) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+        Box::pin(async move { lookup_seed(&*self.search.host, seed).await })
     }
 
     async fn is_alone(&self) -> Result<bool, Stopped> {

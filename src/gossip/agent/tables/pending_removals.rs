@@ -96,24 +96,26 @@ impl PendingRemovals {
 }
 
 /// Removes an entry. Returns `false` if it must be retried.
-pub async fn remove_entry(handle: &Handle, place: &Place) -> bool {
-    let (network, table, key) = place.clone();
-    let Err(error) = handle.delete(network, table, key).await else {
-        return true;
-    };
-    match error {
-        // The entry is gone, or belongs to another node. When a node stops, its entries are removed.
-        PutError::Write(
-            WriteError::NotFound | WriteError::NotAttached(_) | WriteError::NotOwner { .. },
-        )
-        | PutError::Stopped(_) => true,
-        PutError::Write(
-            cause @ (WriteError::AlreadyExists { .. }
-            | WriteError::Limit(_)
-            | WriteError::Backpressure),
-        ) => {
-            tracing::warn!(?place, error = %cause, "cannot remove a table entry, retrying");
-            false
+pub fn remove_entry<'a>(handle: &'a Handle, place: &'a Place) -> BoxFuture<'a, bool> {
+    Box::pin(async move {
+        let (network, table, key) = place.clone();
+        let Err(error) = handle.delete(network, table, key).await else {
+            return true;
+        };
+        match error {
+            // The entry is gone, or belongs to another node. When a node stops, its entries are removed.
+            PutError::Write(
+                WriteError::NotFound | WriteError::NotAttached(_) | WriteError::NotOwner { .. },
+            )
+            | PutError::Stopped(_) => true,
+            PutError::Write(
+                cause @ (WriteError::AlreadyExists { .. }
+                | WriteError::Limit(_)
+                | WriteError::Backpressure),
+            ) => {
+                tracing::warn!(?place, error = %cause, "cannot remove a table entry, retrying");
+                false
+            }
         }
-    }
+    })
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{future::BoxFuture, future::join_all};
 use tokio::sync::{Semaphore, oneshot};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_protocol::{
@@ -182,32 +182,37 @@ impl TableWriter {
         Ok(results)
     }
 
-    async fn check(&self, request: &QueuedWrite) -> Result<Vec<CheckedWrite>, AgentError> {
-        self.check_writable(request).await?;
-        let network = request.network.id();
-        let table = request.table.clone();
-        let key = match &request.operation {
-            TableOperation::Put(entries, options) => {
-                return self.check_put(request, entries, options).await;
+    fn check<'a>(
+        &'a self,
+        request: &'a QueuedWrite,
+    ) -> BoxFuture<'a, Result<Vec<CheckedWrite>, AgentError>> {
+        Box::pin(async move {
+            self.check_writable(request).await?;
+            let network = request.network.id();
+            let table = request.table.clone();
+            let key = match &request.operation {
+                TableOperation::Put(entries, options) => {
+                    return self.check_put(request, entries, options).await;
+                }
+                TableOperation::Remove(key) => key.clone(),
+            };
+            if !self
+                .store
+                .contains(network, table.clone(), key.clone())
+                .await?
+            {
+                return Err(AgentError::NoSuchEntry);
             }
-            TableOperation::Remove(key) => key.clone(),
-        };
-        if !self
-            .store
-            .contains(network, table.clone(), key.clone())
-            .await?
-        {
-            return Err(AgentError::NoSuchEntry);
-        }
-        Ok(vec![CheckedWrite {
-            stored: EntryWrite {
-                table,
-                key,
-                content: None,
-            },
-            ttl: None,
-            is_renewal: false,
-        }])
+            Ok(vec![CheckedWrite {
+                stored: EntryWrite {
+                    table,
+                    key,
+                    content: None,
+                },
+                ttl: None,
+                is_renewal: false,
+            }])
+        })
     }
 
     /// Rejects entries and tables that Weft or a driver writes.

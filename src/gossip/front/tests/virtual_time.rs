@@ -29,7 +29,7 @@ use weft_transport::{
 };
 
 use super::{SECRET, next};
-use crate::{Change, Node};
+use crate::{Change, Node, NodeBuilder};
 
 const NODES: u8 = 8;
 const TTL: Duration = Duration::from_mins(10);
@@ -74,15 +74,12 @@ async fn start(ports: &Ports, number: u8) -> Result<Node, crate::Error> {
         address: SocketAddr::from(([192, 0, 2, number], 9338)),
         seed: number.into(),
     };
-    let builder = Node::builder()
+    let address = host.address;
+    let builder = NodeBuilder::on(Arc::new(host))
         .secret(SECRET)
-        .listen(host.address)
+        .listen(address)
         .seed("192.0.2.1");
-    builder
-        .host(Arc::new(host))
-        .runtime(Handle::current())
-        .start()
-        .await
+    builder.runtime(Handle::current()).start().await
 }
 
 /// The open ports. A node whose port is removed neither sends nor receives.

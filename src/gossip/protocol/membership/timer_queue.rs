@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::model::Instant;
+use crate::model::{Instant, inserted};
 
 /// Actions in the order of their deadlines. Actions with the same deadline keep the order in which they were added.
 #[derive(Debug)]
@@ -42,13 +42,10 @@ impl<T> TimerQueue<T> {
     /// Postpones the actions that `is_selected` selects by `delay`. They keep their order.
     pub(super) fn postpone(&mut self, delay: Duration, is_selected: impl Fn(&T) -> bool) {
         let due = std::mem::take(&mut self.due);
-        self.due = due
-            .into_iter()
-            .map(|((at, added), item)| {
-                let later = if is_selected(&item) { at + delay } else { at };
-                ((later, added), item)
-            })
-            .collect();
+        self.due = inserted(due.into_iter().map(|((at, added), item)| {
+            let later = if is_selected(&item) { at + delay } else { at };
+            ((later, added), item)
+        }));
     }
 
     pub(super) fn clear(&mut self) {

@@ -5,6 +5,7 @@
 pub mod driver_name;
 mod duration;
 mod id;
+mod inserted;
 mod label;
 mod mutation;
 mod name;
@@ -22,6 +23,8 @@ pub(crate) use duration::UNITS;
 #[doc(hidden)]
 pub use duration::parse_duration;
 pub use id::{Boot, ClusterId, EndpointId, Generation, IdError, NetworkId, NodeId};
+#[doc(hidden)]
+pub use inserted::inserted;
 pub use label::{Label, LabelChange, LabelError, Labels};
 pub use mutation::{Mutated, Mutation};
 pub use name::{DnsName, Key, LimitError, Name, TableName, Value};

@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 use super::EntryView;
 use crate::{
-    model::{NetworkId, TableName, printable},
+    model::{NetworkId, TableName, inserted, printable},
     wire::codec,
 };
 
@@ -34,7 +34,7 @@ pub fn hashes(entries: &[EntryView]) -> EntryHashes {
             .map(|byte| format!("{byte:02x}"))
             .collect(),
     };
-    entries.iter().map(|it| (key(it), hash(it))).collect()
+    inserted(entries.iter().map(|it| (key(it), hash(it))))
 }
 
 fn hash(entry: &EntryView) -> u64 {

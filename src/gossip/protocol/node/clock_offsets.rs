@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::model::{Instant, NodeId, Now, UnixMillis};
+use crate::model::{Instant, NodeId, Now, UnixMillis, inserted};
 
 /// Limit of compared members. At the limit, the oldest measurement is replaced.
 const MEASURED_MAX: usize = 15;
@@ -150,9 +150,8 @@ impl ClockOffsets {
         let now = self.last.unwrap_or_default().instant;
         let valid = |at: Instant| now.saturating_duration_since(at) < VALID_FOR;
         let measured = self.measured.iter().filter(|(_, (at, _))| valid(*at));
-        let measured: BTreeMap<NodeId, i64> = measured
-            .map(|(node, (_, offset))| (*node, *offset))
-            .collect();
+        let measured: BTreeMap<NodeId, i64> =
+            inserted(measured.map(|(node, (_, offset))| (*node, *offset)));
         let mut all: Vec<i64> = measured.values().copied().chain([0]).collect();
         all.sort_unstable();
         let median = all[(all.len() - 1) / 2];
@@ -168,7 +167,7 @@ impl ClockOffsets {
             .filter(|(_, offset)| !within_tolerance(*offset, right));
         ClockComparison {
             offset,
-            wrong: wrong.map(|(node, offset)| (node, offset - right)).collect(),
+            wrong: inserted(wrong.map(|(node, offset)| (node, offset - right))),
             members,
         }
     }

@@ -46,7 +46,7 @@ use super::{
         BarrierId, CallId, EntryView, NetDb, NetworkListing, PutMode, RejectReason, StreamCall,
         WriteError, WriteId,
     },
-    paths::Paths,
+    paths::{PathInput, Paths},
     stale::StaleEntries,
     watch::{ChangeHistory, WatchFilter},
     wire::{
@@ -332,7 +332,7 @@ impl Node {
     pub fn handle_stream_failed(&mut self, now: Now, call: CallId) {
         // The paths know of a ping since it was sent.
         if call.started_at().is_none() {
-            (self.paths).handle_failure(now.instant, &self.membership, call.to);
+            self.inform_paths(now.instant, PathInput::Failure(call.to));
         }
         self.cancel_call(now, call);
     }
@@ -380,7 +380,7 @@ impl Node {
             .poll_timeout()
             .is_some_and(|at| at <= now.instant)
         {
-            self.paths.handle_timeout(now.instant, &self.membership);
+            self.inform_paths(now.instant, PathInput::Timeout);
         }
         if self
             .netdb
@@ -456,7 +456,7 @@ impl Node {
                 // address.
                 MembershipEvent::Up(node) | MembershipEvent::Moved(node, _) => {
                     self.udp_paths.handle_rejoin(node);
-                    (self.paths).handle_member_up(now.instant, &self.membership, node);
+                    self.inform_paths(now.instant, PathInput::MemberUp(node));
                     self.delays.ignore_existing(now.wall);
                     up.push((node, self.boot_of(node)));
                 }
@@ -464,14 +464,14 @@ impl Node {
                     self.netdb
                         .handle_members_up_at(now.instant, &std::mem::take(&mut up));
                     self.netdb.handle_member_down(now.instant, node);
-                    (self.paths).handle_member_down(now.instant, &self.membership, node);
+                    self.inform_paths(now.instant, PathInput::MemberDown(node));
                 }
                 MembershipEvent::Left(node) => {
                     self.netdb
                         .handle_members_up_at(now.instant, &std::mem::take(&mut up));
                     self.netdb.handle_member_left(node, self.boot_of(node));
                     self.release_stale(now, node);
-                    self.paths.remove(now.instant, &self.membership, node);
+                    self.inform_paths(now.instant, PathInput::Removed(node));
                 }
                 MembershipEvent::Rejoined(_) | MembershipEvent::DuplicateId { .. } => {}
             }
@@ -485,7 +485,7 @@ impl Node {
                 id: CallId::external(to, now.instant),
                 request: vec![PING],
             });
-            (self.paths).handle_failure(now.instant, &self.membership, to);
+            self.inform_paths(now.instant, PathInput::Failure(to));
         }
         self.process_path_events(now.instant);
         self.record_changes(now);
@@ -514,7 +514,7 @@ impl Node {
     /// Removes a node from the cluster for good: its datagrams are rejected and its entries removed.
     pub fn remove_member(&mut self, now: Now, node: NodeId) {
         self.membership.remove(now.instant, node);
-        self.paths.remove(now.instant, &self.membership, node);
+        self.inform_paths(now.instant, PathInput::Removed(node));
         self.process_outputs(now);
         self.release_stale(now, node);
     }

@@ -9,8 +9,8 @@ use crate::{
     model::{Instant, NodeId, Now},
     paths::WireguardRecord,
     paths::{
-        BIND_PREFIX, PROBE_PREFIX, PathCall, PathCallResult, PathEvent, PathHistory, PathMessage,
-        PathPlan, PathSettings, PathVia, Paths,
+        BIND_PREFIX, PROBE_PREFIX, PathCall, PathCallResult, PathEvent, PathHistory, PathInput,
+        PathMessage, PathPlan, PathSettings, PathVia, Paths,
     },
     wire::{
         codec,
@@ -51,7 +51,7 @@ impl Node {
 
     /// Adds an address at which a member was reached, although it advertises another one.
     pub fn add_member_address(&mut self, now: Now, node: NodeId, address: SocketAddr) {
-        (self.paths).add_address(now.instant, &self.membership, node, address);
+        self.inform_paths(now.instant, PathInput::Address(node, address));
         self.process_outputs(now);
     }
 
@@ -69,13 +69,13 @@ impl Node {
 
     /// Finds a path to a member that does not reach this node.
     pub fn check_path(&mut self, now: Now, node: NodeId) {
-        self.paths.check(now.instant, &self.membership, node);
+        self.inform_paths(now.instant, PathInput::Check(node));
         self.process_outputs(now);
     }
 
     /// Handles a connection to a member that has failed outside this state machine.
     pub fn handle_unreachable(&mut self, now: Now, node: NodeId) {
-        (self.paths).handle_failure(now.instant, &self.membership, node);
+        self.inform_paths(now.instant, PathInput::Failure(node));
         self.process_outputs(now);
     }
 
@@ -94,7 +94,7 @@ impl Node {
         let opened = self.opener.open(datagram)?;
         self.udp_paths.record_datagram(now.instant, opened.from);
         self.handle_opened(now, &opened)?;
-        (self.paths).handle_source(now.instant, &self.membership, opened.from, source);
+        self.inform_paths(now.instant, PathInput::Source(opened.from, source));
         self.process_path_events(now.instant);
         Ok(())
     }
@@ -140,7 +140,16 @@ impl Node {
         source: SocketAddr,
         request: &[u8],
     ) -> Option<Vec<u8>> {
-        let reply = (self.paths).answer_call(now.instant, &self.membership, from, source, request);
+        let mut reply = None;
+        self.inform_paths(
+            now.instant,
+            PathInput::Call {
+                from,
+                source,
+                request,
+                reply: &mut reply,
+            },
+        );
         self.process_outputs(now);
         reply
     }
@@ -153,13 +162,13 @@ impl Node {
         address: SocketAddr,
         result: PathCallResult,
     ) {
-        (self.paths).handle_call_result(now.instant, &self.membership, node, address, result);
+        self.inform_paths(now.instant, PathInput::CallResult(node, address, result));
         self.process_outputs(now);
     }
 
     /// Handles a port of a [`PortTransmit`] that another program uses.
     pub fn handle_port_in_use(&mut self, now: Now, port: u16) {
-        (self.paths).handle_port_in_use(now.instant, &self.membership, port);
+        self.inform_paths(now.instant, PathInput::PortInUse(port));
         self.process_outputs(now);
     }
 
@@ -181,6 +190,10 @@ impl Node {
 }
 
 impl Node {
+    pub(super) fn inform_paths(&mut self, now: Instant, input: PathInput<'_>) {
+        self.paths.handle(now, &self.membership, input);
+    }
+
     pub(super) fn handle_path_record(
         &mut self,
         now: Instant,
@@ -191,7 +204,15 @@ impl Node {
     ) {
         match codec::decode::<PathMessage>(body) {
             Ok(message) => {
-                (self.paths).handle_message(now, &self.membership, from, source, port, message);
+                self.inform_paths(
+                    now,
+                    PathInput::Message {
+                        from,
+                        source,
+                        port,
+                        message,
+                    },
+                );
             }
             Err(_newer) => self.stats.unknown_records += 1,
         }
@@ -200,7 +221,7 @@ impl Node {
     /// Passes the doubts of the failure detector to the paths.
     pub(super) fn follow_membership(&mut self, now: Instant, unresponsive: &BTreeSet<NodeId>) {
         let pinger = self.membership.poll_indirect_pinger();
-        (self.paths).follow(now, &self.membership, unresponsive, pinger);
+        self.inform_paths(now, PathInput::Unresponsive(unresponsive, pinger));
     }
 
     pub(super) fn process_path_events(&mut self, now: Instant) {

@@ -5,6 +5,7 @@ use super::Node;
 use crate::{
     membership::MemberUpdate,
     model::{NodeId, Now},
+    paths::PathInput,
     wire::{
         founding::{Founding, FoundingId},
         versions::OLDEST_WITH_SECRET,
@@ -78,7 +79,7 @@ impl Node {
             self.versions.forget(node);
             self.udp_paths.forget(node);
             self.netdb.forget_owner(node);
-            self.paths.remove(now.instant, &self.membership, node);
+            self.inform_paths(now.instant, PathInput::Removed(node));
         }
     }
 }

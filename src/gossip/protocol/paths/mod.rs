@@ -24,6 +24,7 @@ mod calls;
 mod discovery;
 mod greetings;
 mod history;
+mod input;
 mod message;
 mod pair;
 mod plan;
@@ -46,7 +47,6 @@ use std::{
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-pub(crate) use self::message::PathMessage;
 pub use self::{
     addresses::{LISTED_MAX, is_public},
     calls::{CALL_WITHIN, PathCall, PathCallResult},
@@ -65,6 +65,7 @@ use self::{
     pair::{PairAction, PairContext, PairState},
     relay::RelayBindings,
 };
+pub(crate) use self::{input::PathInput, message::PathMessage};
 use crate::{
     membership::{MemberStatus, Membership},
     model::{Boot, Instant, NodeId, Vtep},
@@ -116,6 +117,8 @@ pub(crate) enum PathEvent {
 
 /// The paths of one node.
 pub struct Paths {
+    /// `None` while there is no state that an input could change.
+    apply: Option<input::ApplyInput>,
     signer: Arc<dyn Signer>,
     /// `None` if this node cannot use tunnels.
     own: Option<NodeCard>,
@@ -158,6 +161,7 @@ impl Paths {
     /// Creates the state of a node that uses no tunnels, until [`Self::enable`].
     pub(crate) fn new(signer: Arc<dyn Signer>, seed: u64) -> Self {
         Self {
+            apply: None,
             signer,
             own: None,
             is_address_own: true,
@@ -188,6 +192,7 @@ impl Paths {
 
     /// Continues with the results of earlier runs. Called before [`Self::enable`].
     pub(crate) fn restore_history(&mut self, history: &PathHistory) {
+        self.apply = Some(input::apply);
         for (node, earlier) in history.pairs().take(PAIRS_MAX) {
             let pair = (self.pairs.entry(node)).or_insert_with(|| PairState::new(node));
             pair.restore_history(earlier);
@@ -207,6 +212,7 @@ impl Paths {
         settings: PathSettings,
         earlier: PathPlan,
     ) {
+        self.apply = Some(input::apply);
         let identity = members.as_member().identity;
         self.own = Some(NodeCard {
             node: identity.node,

@@ -112,6 +112,8 @@ pub struct StaleEntries {
     checked: CheckedEntries,
     /// Selects the sender of an echo while no sender is known to work.
     turn: usize,
+    /// Set by [`Self::start`], so a program without endpoints does not contain that code.
+    follow: Option<fn(&mut Self, Instant, &EntryChange) -> bool>,
 }
 
 #[derive(Debug)]
@@ -136,6 +138,7 @@ impl StaleEntries {
             groups: EntryGroups::new(own),
             checked: CheckedEntries::new(own),
             turn: 0,
+            follow: None,
         }
     }
 
@@ -151,6 +154,7 @@ impl StaleEntries {
         visible: Vec<EntryView>,
     ) {
         self.limit = limit;
+        self.follow = (!limit.is_zero()).then_some(Self::follow_change);
         // The previous run has kept entries in other tables only for drivers that check endpoints.
         let mut of_drivers = CheckedTables::new();
         for (network, _, entry) in &earlier {
@@ -192,10 +196,11 @@ impl StaleEntries {
 
     /// Handles a change of the visible entries. Returns whether it removes an entry that is now stale.
     pub(crate) fn handle_change(&mut self, now: Instant, change: &EntryChange) -> bool {
+        self.follow.is_some_and(|follow| follow(self, now, change))
+    }
+
+    fn follow_change(&mut self, now: Instant, change: &EntryChange) -> bool {
         let EntryChange { network, owner, .. } = *change;
-        if self.limit.is_zero() {
-            return false;
-        }
         if change.ours {
             self.handle_own_change(change);
         }

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::{io::AsyncReadExt, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -68,15 +68,17 @@ impl Connection {
     }
 
     /// Connects to a member as a member.
-    pub(super) async fn to_member(
+    pub(super) fn to_member(
         tls: &Tls,
         node: NodeId,
         addr: SocketAddr,
-    ) -> Result<Self, StreamError> {
-        let mut connection =
-            Self::open(addr, tls.connector(), tls.server_name(node), tls.counters()).await?;
-        connection.guard = tls.allocator_guard().cloned();
-        Ok(connection)
+    ) -> BoxFuture<'_, Result<Self, StreamError>> {
+        Box::pin(async move {
+            let mut connection =
+                Self::open(addr, tls.connector(), tls.server_name(node), tls.counters()).await?;
+            connection.guard = tls.allocator_guard().cloned();
+            Ok(connection)
+        })
     }
 
     /// Sends a request and waits for the response. The caller sets the deadline.

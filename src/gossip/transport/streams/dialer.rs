@@ -139,84 +139,104 @@ impl Dialer {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, StreamError> {
-        if request.len() > BODY_MAX {
-            return Err(StreamError::TooLarge {
-                len: request.len(),
-                limit: BODY_MAX,
-            });
-        }
-        self.check_unmuted(addr)?;
-        let sent = AtomicBool::new(false);
-        let mut used = None;
-        let call = self.call_on_route((to, addr), service, &request, &sent, &mut used);
-        let answer = tokio::time::timeout(deadline, call).await;
-        let answer = answer.unwrap_or_else(|_late| {
-            if let Some(addr) = used {
-                self.handle_stall((to, addr));
-            }
-            Err(match used {
-                Some(addr) if sent.load(Ordering::Relaxed) => StreamError::Late { addr, deadline },
-                Some(addr) => StreamError::NotSent { addr, deadline },
-                None => {
-                    let source = io::Error::other(
-                        "it is a private address of another site, and there is no tunnel",
-                    );
-                    StreamError::Unreachable { addr, source }
-                }
-            })
-        });
-        if answer.as_ref().is_err_and(is_validity_error) {
-            self.shared.tls.counters().record_expired_call(to);
-        }
-        if let Err(
-            error @ (StreamError::ForeignCluster { .. } | StreamError::CertificateRefused { .. }),
-        ) = &answer
-            && self.may_log()
-        {
-            tracing::warn!(node = %to, %error, "a member and this node reject each other's certificate");
-        }
-        answer
+        self.start_call(to, addr, service, request, deadline).await
     }
 
-    /// Sends a request on a new connection to exactly this address, which shows whether the node is reached there now.
-    #[doc(hidden)]
-    pub async fn call_directly(
+    fn start_call(
         &self,
         to: NodeId,
         addr: SocketAddr,
         service: Service,
-        request: &[u8],
+        request: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, StreamError> {
-        self.check_unmuted(addr)?;
-        let tls = &self.shared.tls;
-        let call = async {
-            if let Some(carrier) = &self.shared.carrier {
-                return carrier.call(to, addr, service, request).await;
+    ) -> BoxFuture<'_, Result<Bytes, StreamError>> {
+        Box::pin(async move {
+            if request.len() > BODY_MAX {
+                return Err(StreamError::TooLarge {
+                    len: request.len(),
+                    limit: BODY_MAX,
+                });
             }
-            let opened = Connection::to_member(tls, to, addr);
-            let mut connection = self.connect_with(addr, opened).await?;
-            connection.call(service, request).await
-        };
-        let answer = tokio::time::timeout(deadline, call).await;
-        answer.unwrap_or_else(|_late| {
-            self.handle_stall((to, addr));
-            Err(StreamError::Late { addr, deadline })
+            self.check_unmuted(addr)?;
+            let sent = AtomicBool::new(false);
+            let mut used = None;
+            let call = self.call_on_route((to, addr), service, &request, &sent, &mut used);
+            let answer = tokio::time::timeout(deadline, call).await;
+            let answer = answer.unwrap_or_else(|_late| {
+                if let Some(addr) = used {
+                    self.handle_stall((to, addr));
+                }
+                Err(match used {
+                    Some(addr) if sent.load(Ordering::Relaxed) => {
+                        StreamError::Late { addr, deadline }
+                    }
+                    Some(addr) => StreamError::NotSent { addr, deadline },
+                    None => {
+                        let source = io::Error::other(
+                            "it is a private address of another site, and there is no tunnel",
+                        );
+                        StreamError::Unreachable { addr, source }
+                    }
+                })
+            });
+            if answer.as_ref().is_err_and(is_validity_error) {
+                self.shared.tls.counters().record_expired_call(to);
+            }
+            if let Err(
+                error @ (StreamError::ForeignCluster { .. }
+                | StreamError::CertificateRefused { .. }),
+            ) = &answer
+                && self.may_log()
+            {
+                tracing::warn!(node = %to, %error, "a member and this node reject each other's certificate");
+            }
+            answer
+        })
+    }
+
+    /// Sends a request on a new connection to exactly this address, which shows whether the node is reached there now.
+    #[doc(hidden)]
+    pub fn call_directly<'a>(
+        &'a self,
+        to: NodeId,
+        addr: SocketAddr,
+        service: Service,
+        request: &'a [u8],
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, StreamError>> {
+        Box::pin(async move {
+            self.check_unmuted(addr)?;
+            let tls = &self.shared.tls;
+            let call = async {
+                if let Some(carrier) = &self.shared.carrier {
+                    return carrier.call(to, addr, service, request).await;
+                }
+                let opened = Connection::to_member(tls, to, addr);
+                let mut connection = self.connect_with(addr, opened).await?;
+                connection.call(service, request).await
+            };
+            let answer = tokio::time::timeout(deadline, call).await;
+            answer.unwrap_or_else(|_late| {
+                self.handle_stall((to, addr));
+                Err(StreamError::Late { addr, deadline })
+            })
         })
     }
 
     /// As [`Tls::node_at`], through the carrier if there is one.
     #[doc(hidden)]
-    pub async fn node_at(
+    pub fn node_at(
         &self,
         addr: SocketAddr,
         deadline: Duration,
-    ) -> Result<NodeId, StreamError> {
-        let Some(carrier) = &self.shared.carrier else {
-            return self.shared.tls.node_at(addr, deadline).await;
-        };
-        let found = tokio::time::timeout(deadline, carrier.node_at(addr)).await;
-        found.unwrap_or(Err(StreamError::NotSent { addr, deadline }))
+    ) -> BoxFuture<'_, Result<NodeId, StreamError>> {
+        Box::pin(async move {
+            let Some(carrier) = &self.shared.carrier else {
+                return self.shared.tls.node_at(addr, deadline).await;
+            };
+            let found = tokio::time::timeout(deadline, carrier.node_at(addr)).await;
+            found.unwrap_or(Err(StreamError::NotSent { addr, deadline }))
+        })
     }
 
     /// Sets the addresses of the members that are not called at their advertised one.

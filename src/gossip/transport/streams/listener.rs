@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
@@ -63,23 +64,35 @@ pub async fn serve_within(
     limits: Limits,
     shutdown: CancellationToken,
 ) {
-    let listener_state = Arc::new(ListenerState::new(tls, handler, limits, shutdown));
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => listener_state.admit(accepted, &mut connections).await,
-            Some(ended) = connections.join_next() => listener_state.ended(ended),
-            () = listener_state.shutdown.cancelled() => break,
+    start_serving(listener, tls, handler, limits, shutdown).await
+}
+
+fn start_serving(
+    listener: TcpListener,
+    tls: Tls,
+    handler: Arc<dyn Handler>,
+    limits: Limits,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let listener_state = Arc::new(ListenerState::new(tls, handler, limits, shutdown));
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => listener_state.admit(accepted, &mut connections).await,
+                Some(ended) = connections.join_next() => listener_state.ended(ended),
+                () = listener_state.shutdown.cancelled() => break,
+            }
         }
-    }
-    drop(listener);
-    let rest = async {
-        while let Some(ended) = connections.join_next().await {
-            listener_state.ended(ended);
-        }
-    };
-    // Dropping the set aborts the connections that have not ended in time.
-    let _cut_off = timeout(listener_state.limits.grace, rest).await;
+        drop(listener);
+        let rest = async {
+            while let Some(ended) = connections.join_next().await {
+                listener_state.ended(ended);
+            }
+        };
+        // Dropping the set aborts the connections that have not ended in time.
+        let _cut_off = timeout(listener_state.limits.grace, rest).await;
+    })
 }
 
 /// Serves one request of a host without a certificate, on a connection that this node has opened.

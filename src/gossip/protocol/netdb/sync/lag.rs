@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{LogId, LogStore, RejectReason};
-use crate::model::{Instant, NetworkId, NodeId};
+use crate::model::{Instant, NetworkId, NodeId, inserted};
 
 /// Limit of the logs with missing entries. Further ones are recorded when they are announced again.
 const LOGS_MAX: usize = 4096;
@@ -146,7 +146,7 @@ impl LagDetector {
             .filter(|(_, failed)| failed.with.len() >= FAILED_MIN)
             .filter_map(|(network, failed)| Some((failed.since, *network, *failed.with.first()?)));
         let mut lags = BTreeMap::new();
-        for (since, network, member) in BTreeSet::from_iter(missing.chain(unconfirmed)) {
+        for (since, network, member) in inserted::<BTreeSet<_>, _>(missing.chain(unconfirmed)) {
             lags.entry(network).or_insert_with(|| ReplicaLag {
                 is_members_fault: self.is_only_failing(store, member, since),
                 network,
