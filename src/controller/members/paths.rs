@@ -272,7 +272,7 @@ impl PathCause {
             ),
             Self::Unsupported => (
                 format!("this host is behind NAT or a firewall, and {names} cannot use a tunnel"),
-                "upgrade it to weft 0.4.0, and run it as root with WireGuard or /dev/net/tun".to_owned(),
+                "upgrade it to weft 0.4.0, and run it as root with WireGuard or /dev/net/tun; a node of the library has no tunnels, so it must reach this host directly".to_owned(),
             ),
             Self::Firewall => (
                 format!("the advertised addresses do not connect this node and {names} in both directions, so they use a tunnel, and only encrypted networks work"),

@@ -56,7 +56,8 @@ pub enum MemberState {
     Alive,
     /// It has failed or is unreachable, and may return.
     Down,
-    /// It has left or was removed. Only a watch reports this, as the last state.
+    /// It has left, was removed, or was down for ten minutes. Only a watch reports this. It is the last state, unless a member that
+    /// was cut off for so long returns.
     Left,
 }
 

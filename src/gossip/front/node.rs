@@ -112,6 +112,8 @@ impl Node {
     }
 
     /// Watches the members: it yields each of them, and again whenever its state, its address or its labels change.
+    ///
+    /// Keep them by their id: a restarted program may be alive, with the same name and address, before its predecessor is down.
     pub fn watch_members(&self) -> Watch<Member> {
         Watch::start(&self.runtime, members::follow)
     }
@@ -154,7 +156,8 @@ impl Node {
         self.measure().await
     }
 
-    /// Leaves the cluster, so that the others remove its entries at once. Then it releases its threads and its port.
+    /// Leaves the cluster, so that the others remove its entries at once. Then it releases its threads and its port. Only a lookup
+    /// of a name that is in progress keeps a thread, until the resolver of the system gives up.
     ///
     /// # Errors
     ///

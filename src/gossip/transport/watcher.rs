@@ -155,7 +155,7 @@ impl ChangeReader {
                 Err(full) => {
                     self.handle
                         .send(LoopCommand::Read(full.into_inner()))
-                        .await?
+                        .await?;
                 }
             }
             Ok(request)

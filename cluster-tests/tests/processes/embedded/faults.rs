@@ -10,7 +10,7 @@ use tempfile::tempdir;
 use weft::node::{Change, ErrorKind, MemberState, Node, NodeBuilder};
 
 use super::{DEADLINE, joining, local, next};
-use crate::{WEFT, tables::succeed};
+use crate::{WEFT, secret::OLD, tables::succeed};
 
 #[tokio::test]
 async fn node_replaces_its_predecessor_after_the_loss_of_its_directory() -> anyhow::Result<()> {
@@ -161,6 +161,45 @@ async fn node_that_is_not_reached_at_its_address_names_advertise() -> anyhow::Re
         text.contains("`advertise`") && !text.contains("WireGuard"),
         "{text}"
     );
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn node_with_a_seed_on_its_host_leaves_the_loopback_address() -> anyhow::Result<()> {
+    let cluster = on_first_host(1).await?;
+    let builder = || Node::builder().secret(OLD).listen(":0");
+    let first = start_in(&cluster, 0, builder()).await??;
+    assert!(!first.address().ip().is_loopback());
+
+    let seed = format!("127.0.0.1:{}", first.address().port());
+    let second = start_in(&cluster, 0, builder().seed(seed)).await??;
+
+    until_within(DEADLINE, "both have the address of the host", async || {
+        let address = second.address().ip();
+        Ok(Observation::when(address == first.address().ip(), || {
+            address.to_string()
+        }))
+    })
+    .await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn only_the_node_that_listens_on_loopback_has_a_problem() -> anyhow::Result<()> {
+    let cluster = on_first_host(2).await?;
+    let builder = || Node::builder().secret(OLD);
+    let healthy = start_in(&cluster, 0, builder().listen(":0")).await??;
+
+    let hidden = builder().listen("127.0.0.1:0").seed(healthy.address());
+    let hidden = start_in(&cluster, 1, hidden).await??;
+
+    until_problems(&hidden, |problems| {
+        problems.concat().contains("restart it with `listen`")
+    })
+    .await?;
+    assert_eq!(healthy.problems().await?, [""; 0]);
     cluster.end().await
 }
 

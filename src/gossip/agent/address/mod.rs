@@ -65,7 +65,7 @@ pub struct AddressSettings {
 /// The host has no address for other nodes.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this host has no address for other nodes, or its advertised name has none: set --listen, for example to 127.0.0.1:0"
+    "this host has no address for other nodes, or its advertised name has none: set --listen, for example to 127.0.0.1:0, or correct --advertise"
 )]
 pub struct NoAddress;
 

@@ -24,7 +24,7 @@ use weft_transport::{
 };
 
 use super::{
-    AddressSettings, Advertised, CHECK_EVERY, OwnAddress, RouteTargets, default_source,
+    AddressSettings, Advertised, CHECK_EVERY, OwnAddress, RouteTargets, accepts, default_source,
     resolve_name,
 };
 use crate::{Agent, reachability::PeerReachability, search::resolve};
@@ -165,7 +165,8 @@ impl AddressMonitor {
     }
 
     /// Returns the new address of the advertised name. Without a name, a node on the default route moves to another network, such as a
-    /// VPN, in which all other members are, if one of them reaches it there.
+    /// VPN, in which all other members are, if one of them reaches it there. A node on a loopback address leaves it if
+    /// a member has another one.
     async fn better_address(
         &self,
         evidence: &mut ReachabilityEvidence,
@@ -190,6 +191,13 @@ impl AddressMonitor {
                 .ok()
                 .filter(|it| it.is_ipv4() == own.is_ipv4())
         };
+        if own.is_loopback() {
+            // A seed on this host has selected it, but the cluster may reach further.
+            let members = self.other_members().await?.into_iter();
+            let remote = members.filter(|addr| !addr.ip().is_loopback());
+            let mut sources = remote.filter_map(|addr| source_towards(addr.ip()).ok());
+            return Ok(sources.find(|ip| accepts(self.advertised.listening, *ip)));
+        }
         let first = self
             .handle
             .live_member(0)
@@ -371,11 +379,13 @@ impl AddressMonitor {
         };
         let remedy = if !is_own(source) {
             format!(
-                "it is behind a router with NAT at {source}, and has no tunnel; all members need weft 0.4.0 with WireGuard for that, or else forward UDP and TCP port {} in the router, and set --advertise {source}",
+                "it is behind a router with NAT at {source}, and has no tunnel; all members must be daemons of weft 0.4.0 or later with WireGuard for that, or else forward UDP and TCP port {} in the router, and set --advertise {source}",
                 address.port()
             )
         } else if source == address.ip() {
             format!("open UDP and TCP port {} on this host", address.port())
+        } else if self.advertised.listening.ip().is_loopback() {
+            format!("restart it with --listen {source}")
         } else {
             format!(
                 "its connections come from {source}; restart it with --advertise {source}, or with another address that they reach"

@@ -62,7 +62,7 @@ pub(super) fn other_allocators(tls: &Tls, members: &[NamedMember]) -> Vec<NodeFa
     let faults = guard.others().into_iter().map(|(other, address)| {
         let place = if address.port() == 0 { address.ip().to_string() } else { address.to_string() };
         let message = format!("two allocators: this node belongs to {own} (live members: {alive}), and the node at {place} to {other}, so their groups share no members, tables or networks");
-        let remedy = "give up one group: stop all nodes that `weft members` lists as alive in it with `weft leave --force`, then empty their data directories, and start them again";
+        let remedy = "give up one group: stop all nodes that `weft members` lists as alive in it with `weft leave --force`, then empty their data directories, and start them again; a program with the library must only be stopped meanwhile";
         FaultCode::TwoAllocators.problem(FaultSubject::ThisNode, message).with_remedy(": ", remedy)
     });
     faults.collect()

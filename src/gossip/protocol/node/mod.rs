@@ -346,7 +346,7 @@ impl Node {
 
     /// Handles a [`StreamCall`] that the release of the other node does not offer.
     pub fn handle_stream_not_offered(&mut self, now: Now, call: CallId) {
-        if call.is_datagrams() && self.udp_paths.handle_not_offered(call.to) {
+        if call.is_datagrams() && self.udp_paths.handle_not_offered(now.instant, call.to) {
             self.netdb.sync_with(now.instant, call.to);
         }
         self.cancel_call(now, call);

@@ -10,7 +10,7 @@
 //! of the network database from them if it receives none.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     time::Duration,
 };
 
@@ -78,8 +78,8 @@ struct UdpPath {
 pub(super) struct UdpPaths {
     /// The last datagram of each member that arrived over UDP.
     received: BTreeMap<NodeId, Instant>,
-    /// Members that send their datagrams on streams.
-    blocked_from: BTreeSet<NodeId>,
+    /// Members that send their datagrams on streams, and when they last did.
+    blocked_from: BTreeMap<NodeId, Instant>,
     paths: BTreeMap<NodeId, UdpPath>,
 }
 
@@ -89,7 +89,7 @@ impl UdpPaths {
         if self.received.len() < PEERS_MAX || self.received.contains_key(&from) {
             self.received.insert(from, now);
         }
-        if self.blocked_from.remove(&from) {
+        if self.blocked_from.remove(&from).is_some() {
             tracing::info!(node = %from, "UDP datagrams from this node arrive again");
         }
     }
@@ -100,12 +100,12 @@ impl UdpPaths {
             .last_received(now, from)
             .is_none_or(|last| last > PING_BEFORE)
         {
-            self.record_blocked_from(from);
+            self.record_blocked_from(now, from);
         }
     }
 
-    fn record_blocked_from(&mut self, from: NodeId) {
-        if self.blocked_from.len() < PEERS_MAX && self.blocked_from.insert(from) {
+    fn record_blocked_from(&mut self, now: Instant, from: NodeId) {
+        if self.blocked_from.len() < PEERS_MAX && self.blocked_from.insert(from, now).is_none() {
             tracing::warn!(
                 node = %from,
                 "UDP datagrams from this node do not arrive, using TCP: open the UDP port on this host and on the way to it"
@@ -225,12 +225,12 @@ impl UdpPaths {
 
     /// Handles the answer of a member with a release that lacks these requests. Returns whether no datagrams arrive from it, although
     /// it was pinged and answers on streams.
-    pub(super) fn handle_not_offered(&mut self, node: NodeId) -> bool {
+    pub(super) fn handle_not_offered(&mut self, now: Instant, node: NodeId) -> bool {
         let last = self.received.get(&node);
         let is_silent = |path: &UdpPath| last.is_none_or(|last| *last + PING_BEFORE < path.started);
         let is_silent = self.paths.get(&node).is_some_and(is_silent);
         if is_silent {
-            self.record_blocked_from(node);
+            self.record_blocked_from(now, node);
         }
         is_silent
     }
@@ -268,12 +268,18 @@ impl UdpPaths {
         self.paths.remove(&node);
     }
 
+    /// Forgets the members that have streamed datagrams while they were down, and have stopped. No event reports their end.
+    pub(super) fn forget_ended(&mut self, now: Instant, is_alive: impl Fn(NodeId) -> bool) {
+        self.blocked_from
+            .retain(|node, last| is_alive(*node) || now < *last + CHECK_AGAIN);
+    }
+
     /// Returns the affected members.
     pub(super) fn blocked(&self) -> BlockedUdp {
         let to = self.paths.iter().filter(|(_, path)| path.is_blocked);
         BlockedUdp {
             to: to.map(|(node, _)| *node).collect(),
-            from: self.blocked_from.iter().copied().collect(),
+            from: self.blocked_from.keys().copied().collect(),
         }
     }
 }
@@ -316,7 +322,7 @@ mod tests {
 
         paths.handle_failed(asked, PEER);
         let after_timeout = paths.blocked();
-        let is_silent = paths.handle_not_offered(PEER);
+        let is_silent = paths.handle_not_offered(asked, PEER);
 
         assert_eq!(after_timeout, BlockedUdp::default());
         assert_eq!((is_silent, paths.blocked().from), (true, vec![PEER]));
@@ -332,6 +338,19 @@ mod tests {
         paths.record_streamed(at(13), PEER);
 
         assert_eq!((soon.from, paths.blocked().from), (vec![], vec![PEER]));
+    }
+
+    #[test]
+    fn member_that_streams_while_it_is_down_is_forgotten_after_its_end() {
+        let mut paths = UdpPaths::default();
+        paths.record_streamed(at(10), PEER);
+
+        paths.forget_ended(at(11), |_| false);
+        paths.forget_ended(at(100), |_| true);
+        let before = paths.blocked();
+        paths.forget_ended(at(100), |_| false);
+
+        assert_eq!((before.from, paths.blocked().from), (vec![PEER], vec![]));
     }
 
     fn checked() -> UdpPaths {

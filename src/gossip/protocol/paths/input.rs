@@ -71,7 +71,7 @@ pub(super) fn apply(paths: &mut Paths, now: Instant, members: &Membership, input
             reply,
         } => *reply = paths.answer_call(now, members, from, source, request),
         PathInput::CallResult(node, address, result) => {
-            paths.handle_call_result(now, members, node, address, result)
+            paths.handle_call_result(now, members, node, address, result);
         }
         PathInput::PortInUse(port) => paths.handle_port_in_use(now, members, port),
         PathInput::Timeout => paths.handle_timeout(now, members),

@@ -64,7 +64,7 @@ pub async fn serve_within(
     limits: Limits,
     shutdown: CancellationToken,
 ) {
-    start_serving(listener, tls, handler, limits, shutdown).await
+    start_serving(listener, tls, handler, limits, shutdown).await;
 }
 
 fn start_serving(

@@ -47,20 +47,20 @@ pub struct SharedSecrets {
 #[non_exhaustive]
 #[doc(hidden)]
 pub enum SecretError {
-    #[error("the secret is empty: create one with `weft secret`")]
+    #[error("the secret is empty: create one with `weft secret` or `openssl rand -hex 32`")]
     Empty,
     #[error(
-        "a secret must be 32 random bytes in hexadecimal digits or base64, not a password or a join token: create one with `weft secret`"
+        "a secret must be 32 random bytes in hexadecimal digits or base64, not a password or a join token: create one with `weft secret` or `openssl rand -hex 32`"
     )]
     Malformed,
     #[error(
-        "the secret is not random, so any host that reaches a node could guess it: create one with `weft secret`"
+        "the secret is not random, so any host that reaches a node could guess it: create one with `weft secret` or `openssl rand -hex 32`"
     )]
     NotRandom,
     #[error("at most two secrets are allowed: remove the oldest")]
     TooMany,
     #[error(
-        "the two secrets have the same key id, as one pair in 256 has: create another new secret with `weft secret`"
+        "the two secrets have the same key id, as one pair in 256 has: create another new secret with `weft secret` or `openssl rand -hex 32`"
     )]
     SameKeyId,
 }
