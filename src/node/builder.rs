@@ -46,7 +46,7 @@ pub struct NodeBuilder {
 impl NodeBuilder {
     pub(crate) fn new() -> Self {
         Self {
-            common: weft_gossip::NodeBuilder::on(Arc::new(weft_daemon::host::DaemonHost)),
+            common: weft_gossip::NodeBuilder::on(Arc::new(DaemonHost)),
             layer: Layer {
                 dataplane: Some(DataplaneMode::None),
                 docker: Some(DockerMode::Off),
