@@ -23,6 +23,7 @@ use super::{
 };
 
 /// Returns the routes. `stop` ends all watches.
+#[doc(hidden)]
 pub fn light_routes(node: Arc<RunningNode>, stop: CancellationToken) -> Router {
     let api = TablesApi {
         tables: node.tables.clone(),

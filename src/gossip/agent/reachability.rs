@@ -172,6 +172,7 @@ impl PeerReachability {
     }
 
     /// Replaces the fault of this node's advertised address.
+    #[doc(hidden)]
     pub fn report_own_address(&self, fault: Option<NodeFault>) {
         self.own_address.report(fault);
     }

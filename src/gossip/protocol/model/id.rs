@@ -58,7 +58,12 @@ macro_rules! hex_id {
 }
 
 hex_id!(
-    /// The random id of a node, created once and stored on disk. Written as 16 hexadecimal digits.
+    /// The random id of a node. A node with a data directory keeps it. Written as 16 hexadecimal digits.
+    ///
+    /// ```
+    /// # use weft_protocol::model::NodeId;
+    /// assert_eq!("0000000000000abc".parse(), Ok(NodeId(0xabc)));
+    /// ```
     NodeId, u64, 16, "a node id"
 );
 hex_id!(

@@ -4,6 +4,7 @@
 use super::{NetworkId, NodeId};
 
 /// Mixes the bits of a number with the finaliser of SplitMix64 (Steele et al., 2014).
+#[doc(hidden)]
 pub fn mix(mut bits: u64) -> u64 {
     bits = bits.wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -12,6 +13,7 @@ pub fn mix(mut bits: u64) -> u64 {
 }
 
 /// Returns the position of a node on the ring of a network: its nodes are sorted by this value.
+#[doc(hidden)]
 pub fn place(network: NetworkId, node: NodeId) -> (u64, NodeId) {
     (mix(u64::from(network.0) ^ mix(node.0)), node)
 }
