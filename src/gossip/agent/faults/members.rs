@@ -24,7 +24,13 @@ pub(super) fn of(
     let names = BorrowedNodeNames::of(members);
     let port = address.port();
     let mut problems = Vec::new();
-    let blocked = &stats.blocked_udp;
+    let mut blocked = stats.blocked_udp.clone();
+    // A socket on a loopback address cannot send to another host. That is no fault of this one.
+    let on_loopback =
+        |named: &&NamedMember| named.member.addr.ip().is_loopback() && !address.ip().is_loopback();
+    for named in members.iter().filter(on_loopback) {
+        blocked.from.retain(|node| *node != named.member.node);
+    }
     for (nodes, direction, place) in [
         (&blocked.to, "to", "the UDP port there".to_owned()),
         (

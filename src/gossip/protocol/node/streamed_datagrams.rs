@@ -6,7 +6,6 @@ use super::{
     DATAGRAMS, LAST_DATAGRAM, Node, NodeStreamError, Transmit, udp_paths::CheckStep, with_type,
 };
 use crate::{
-    membership::Identity,
     model::{Instant, NodeId, Now},
     netdb::{CallId, StreamCall},
     wire::{
@@ -63,12 +62,7 @@ impl Node {
     ) -> Result<Vec<u8>, NodeStreamError> {
         let datagrams: Vec<Vec<u8>> =
             codec::decode(datagrams).map_err(NodeStreamError::Datagrams)?;
-        // A socket on a loopback address cannot send to another host. That is no fault of this one.
-        let is_local = |identity: Identity| identity.addr.ip().is_loopback();
-        let sender = self.membership.member(from).map(|member| member.identity);
-        if is_local(self.membership.as_member().identity) || !sender.is_some_and(is_local) {
-            self.udp_paths.record_streamed(now.instant, from);
-        }
+        self.udp_paths.record_streamed(now.instant, from);
         for datagram in datagrams {
             // As over UDP, rejected datagrams are counted and skipped.
             if let Ok(opened) = self.opener.open(&datagram)
