@@ -101,12 +101,20 @@ const RENAMED_TARGETS: [(&str, &str); 7] = [
 ];
 
 /// Targets of an earlier release, each with the target that has a part of its messages now.
-const DIVIDED_TARGETS: [(&str, &str); 6] = [
+const DIVIDED_TARGETS: [(&str, &str); 8] = [
     ("weft_core", "weft_protocol"),
-    ("weft_controller::context", "weft_agent::readiness"),
+    ("weft_controller::context::faults", "weft_agent::faults"),
+    (
+        "weft_controller::context::pending_removals",
+        "weft_agent::tables::pending_removals",
+    ),
     ("weft_controller::members", "weft_agent::members"),
     ("weft_controller::tables", "weft_agent::tables"),
     ("weft_daemon::address", "weft_agent::address"),
+    (
+        "weft_daemon::known_members",
+        "weft_agent::search::known_members",
+    ),
     ("weft_daemon::seed_search", "weft_agent::search"),
 ];
 
@@ -176,7 +184,11 @@ mod tests {
             ),
             (
                 "weft_daemon=off",
-                "weft_daemon=off,weft_agent::address=off,weft_agent::search=off",
+                "weft_daemon=off,weft_agent::address=off,weft_agent::search::known_members=off,weft_agent::search=off",
+            ),
+            (
+                "weft_controller::context=debug",
+                "weft_controller::context=debug,weft_agent::faults=debug,weft_agent::tables::pending_removals=debug",
             ),
             ("weft_runtime::join=trace", "weft_transport::join=trace"),
         ] {
