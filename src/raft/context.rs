@@ -154,13 +154,15 @@ impl RaftContext {
         state.ok().map(|state| state.last_log_id)
     }
 
+    /// Returns the leader according to gossip.
+    pub(super) fn hinted_leader(&self) -> Option<NodeId> {
+        let hint = self.hint.lock();
+        hint.unwrap_or_else(PoisonError::into_inner).leader
+    }
+
     /// Returns the leader that this node knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        let hint = self
-            .hint
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .leader;
+        let hint = self.hinted_leader();
         let known = self.leadership.borrow().leader;
         // The Raft state of a node with a full disk is stale.
         let known = known.filter(|leader| *leader != self.node || !self.disk.is_full());

@@ -167,16 +167,19 @@ impl Elections {
         })
     }
 
-    /// Sends pre-vote requests. A voter that cannot be reached counts as a refusal.
+    /// Sends pre-vote requests. A voter that cannot be reached counts as a refusal. The leader that gossip names also gets one, whose
+    /// answer does not count: this node may have lost its vote, and know none of the current voters.
     async fn request_pre_votes(
         &self,
         term: u64,
-        voters: BTreeSet<NodeId>,
+        mut voters: BTreeSet<NodeId>,
         within: Duration,
     ) -> PreVoteAnswers<'_> {
         let Some(last) = self.context.log_end().await else {
             return PreVoteAnswers::new();
         };
+        let hinted = self.context.hinted_leader();
+        voters.extend(hinted.filter(|leader| *leader != self.context.node));
         let vote = Vote::new(term, self.context.node.0);
         let ask = |voter: NodeId| -> BoxFuture<'_, (NodeId, bool)> {
             let request = RaftMessage::PreVote {

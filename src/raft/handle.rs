@@ -19,6 +19,9 @@ pub(super) const SNAPSHOT_MAX: u64 = 1024 * 1024 * 1024;
 impl Inner {
     /// Answers a request of another node, which the transport has authenticated.
     pub(super) async fn answer(&self, from: NodeId, message: RaftMessage) -> RaftReply {
+        if matches!(message, RaftMessage::PreVote { .. }) {
+            self.voters.record_candidate(from);
+        }
         if let Some(why) = self.refusal(from, &message) {
             return RaftReply::Refused(why);
         }

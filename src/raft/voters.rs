@@ -1,6 +1,6 @@
 //! The voters: report about them, and release of votes. Any node can be asked: it forwards the request to the leader.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Notify, watch},
@@ -34,6 +34,7 @@ pub(super) struct VoterService {
     /// The last view of the autopilot; `None` unless this node leads.
     autopilot_view: watch::Receiver<Option<AutopilotView>>,
     released: watch::Sender<ReleasedVotes>,
+    candidates: watch::Sender<BTreeSet<u64>>,
 }
 
 impl VoterService {
@@ -45,6 +46,7 @@ impl VoterService {
         tasks: &TaskTracker,
     ) -> Self {
         let released = watch::Sender::<ReleasedVotes>::default();
+        let candidates = watch::Sender::default();
         let (view_sender, autopilot_view) = watch::channel(None);
         let timings = &context.timings;
         let autopilot = Autopilot {
@@ -52,6 +54,7 @@ impl VoterService {
             raft: context.raft.clone(),
             members: context.members.subscribe(),
             released: released.subscribe(),
+            candidates: candidates.clone(),
             target,
             every: timings.autopilot,
             gone_after: timings.voter_down_timeout,
@@ -66,6 +69,15 @@ impl VoterService {
             target,
             autopilot_view,
             released,
+            candidates,
+        }
+    }
+
+    /// Records a request for a pre-vote. If its sender has lost its vote while it was away, the leader sends it the log once more.
+    pub(super) fn record_candidate(&self, node: NodeId) {
+        if self.context.leader() == Some(self.context.node) {
+            self.candidates
+                .send_if_modified(|candidates| candidates.insert(node.0));
         }
     }
 

@@ -40,6 +40,8 @@ pub(super) struct DecisionInput {
     pub(super) gone: BTreeSet<u64>,
     /// Nodes without a vote that have stopped receiving the log, for example because the leader cannot connect to them.
     pub(super) stalled: BTreeSet<u64>,
+    /// Former voters that have not received the change that took their vote.
+    pub(super) outdated: BTreeSet<u64>,
     /// Target number of voters; odd.
     pub(super) target: usize,
 }
@@ -364,10 +366,12 @@ fn improve_voters(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u
 }
 
 /// Returns the nodes that should be learners: in a cluster of two nodes, the second one. While voters are missing, stalled
-/// nodes stay learners, so that the leader notices when they receive the log.
+/// nodes stay learners, so that the leader notices when they receive the log. A former voter is one until it knows that.
 fn standby(view: &DecisionInput, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
     let room = view.target.saturating_sub(voters.len());
     let candidates = candidates(view, voters).into_iter();
     let stalled = view.stalled.iter().copied();
-    candidates.chain(stalled).take(room).collect()
+    let outdated = view.outdated.iter().copied();
+    let standby = candidates.chain(stalled).take(room);
+    standby.chain(outdated).collect()
 }

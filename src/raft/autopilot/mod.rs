@@ -64,6 +64,8 @@ pub(super) struct Autopilot {
     pub(super) members: watch::Receiver<Members>,
     /// Nodes that must not be voters.
     pub(super) released: watch::Receiver<ReleasedVotes>,
+    /// Nodes that have asked for a pre-vote, so they count themselves as voters.
+    pub(super) candidates: watch::Sender<BTreeSet<u64>>,
     pub(super) target: usize,
     pub(super) every: Duration,
     pub(super) gone_after: Duration,
@@ -135,6 +137,7 @@ impl Autopilot {
         // Without the list of members there is nothing to decide.
         if metrics.current_leader != Some(self.us) || members.all.is_empty() {
             *lagging = LaggingLearners::default();
+            self.candidates.send_replace(BTreeSet::new());
             return None;
         }
         let replication = metrics.replication.as_ref()?;
@@ -163,10 +166,19 @@ impl Autopilot {
             stable: longer_than(true, self.min_uptime),
             gone: longer_than(false, self.gone_after),
             stalled: BTreeSet::new(),
+            outdated: BTreeSet::new(),
             target: self.target,
         };
         let matched = |id| Some(replication.get(&id)?.as_ref()?.index);
         view.stalled = lagging.update(&view, matched, now);
+        let changed_at = metrics.membership_config.log_id().map(|id| id.index);
+        self.candidates.send_modify(|candidates| {
+            candidates.retain(|id| {
+                let is_live = view.members.alive.contains(id) && view.members.all.contains(id);
+                is_live && !view.voters.contains(id) && matched(*id) < changed_at
+            });
+            view.outdated.clone_from(candidates);
+        });
         // An ephemeral voter does not restart, so the leader need not wait for it.
         let down = longer_than(false, self.min_uptime).into_iter();
         view.gone

@@ -6,7 +6,7 @@ use openraft::testing::log_id;
 use tokio::time::Instant;
 
 use super::cluster::RaftRig;
-use crate::{Role, core::model::NodeId};
+use crate::{RaftHint, Role, core::model::NodeId};
 
 const LEASE: Duration = Duration::from_millis(600);
 
@@ -78,6 +78,52 @@ async fn failed_leader_is_replaced() {
     let next = cluster.leader().unwrap();
     assert!(cluster.raft(next).status().term > term);
     cluster.create(next, "after").await;
+}
+
+#[tokio::test]
+async fn voter_that_was_replaced_in_its_absence_learns_it() {
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.replace_voters_after(Duration::from_millis(200));
+    cluster.init_cluster(4).await;
+    let leader = cluster.raft(cluster.leader().unwrap());
+    let mut voters = leader.status().voters.into_iter();
+    let absent = voters.find(|it| Some(it.0) != cluster.leader()).unwrap();
+    let is_forgotten = || {
+        let status = leader.status();
+        !status.voters.contains(&absent) && status.learners.is_empty()
+    };
+    cluster.kill(absent.0).await;
+    cluster.until("it is replaced", is_forgotten).await;
+
+    let returned = cluster.start(absent.0).await;
+
+    let knows_voters = || returned.status().voters == leader.status().voters;
+    cluster.until("it knows the voters", knows_voters).await;
+    cluster.until("it gets no more log", is_forgotten).await;
+    assert_eq!(returned.status().role, Role::Learner);
+}
+
+#[tokio::test]
+async fn former_voter_that_knows_no_current_voter_asks_the_leader_of_the_hint() {
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.replace_voters_after(Duration::from_millis(200));
+    cluster.init_cluster(6).await;
+    let first = cluster.raft(cluster.leader().unwrap()).status().voters;
+    for voter in &first {
+        cluster.kill(voter.0).await;
+        cluster.until_voting(3).await;
+    }
+    let leader = NodeId(cluster.leader().unwrap());
+    let voters = cluster.raft(leader.0).status().voters;
+
+    let returned = cluster.start(first[0].0).await;
+    returned.hint(RaftHint {
+        leader: Some(leader),
+        voters: voters.clone(),
+    });
+
+    let knows_voters = || returned.status().voters == voters;
+    cluster.until("it knows the voters", knows_voters).await;
 }
 
 #[tokio::test]
