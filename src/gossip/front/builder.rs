@@ -168,7 +168,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Starts the node. It waits up to 5 s for the names of its seeds and a second for a first member, and also starts if no seed answers.
+    /// Starts the node. It waits up to 5 s for a first address of its seeds, and a second for a first member, and also starts if no seed answers.
     ///
     /// # Errors
     ///

@@ -37,7 +37,10 @@ pub use self::{
     monitor::AddressMonitor,
     settings::{AdvertisedName, HostPort, InvalidAddress, OwnAddress, PORT, parse_listen},
 };
-use crate::{host::Host, search::resolve};
+use crate::{
+    host::Host,
+    search::{resolve, resolve_for_start},
+};
 
 /// Documentation addresses (RFC 5737, RFC 3849). The route to them is the default route.
 const FAR: [IpAddr; 2] = [
@@ -170,7 +173,7 @@ pub fn choose<'a>(
             {
                 Some(ip) => Some((ip, "the address of the last run")),
                 None => {
-                    let seeds = resolve(host, &settings.seeds, &log).await;
+                    let seeds = resolve_for_start(host, &settings.seeds, &log).await;
                     RouteTargets {
                         dialer: None,
                         listening,
@@ -390,7 +393,34 @@ fn name_alternatives(chosen: IpAddr) {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use tokio::time::Instant;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_name_server_hardly_delays_the_choice_if_another_seed_has_an_address() {
+        let settings = AddressSettings {
+            advertise: None,
+            seeds: Vec::from(["silent.example", "127.0.0.1:1"].map(|seed| seed.parse().unwrap())),
+            host: Arc::new(SilentNameServer),
+        };
+        let (listening, begun) = (([0, 0, 0, 0], PORT).into(), Instant::now());
+
+        let chosen = choose(&settings, listening, (NodeId(1), &[])).await;
+
+        assert_eq!(chosen.address, ([127, 0, 0, 1], PORT).into());
+        assert!(begun.elapsed() < Duration::from_secs(1));
+    }
+
+    struct SilentNameServer;
+
+    impl Host for SilentNameServer {
+        fn lookup<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+            Box::pin(std::future::pending())
+        }
+    }
 
     #[test]
     fn address_with_routes_to_most_members_is_selected() {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use futures_util::{future::BoxFuture, future::try_join_all};
+use futures_util::future::{BoxFuture, try_join_all};
 use tokio::{sync::OnceCell, time::timeout};
 use weft_protocol::{
     fault::{FaultCode, FaultSubject, NodeFault, Severity},

@@ -8,7 +8,7 @@ mod seeds;
 
 pub use self::{
     known_members::{KnownMembers, remember, set_address},
-    lookup::{lookup_seed, resolve},
+    lookup::{lookup_seed, resolve, resolve_for_start},
     members::{MemberSearch, ask},
     seeds::SeedSearch,
 };

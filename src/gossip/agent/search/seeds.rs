@@ -13,8 +13,7 @@ use std::{
 
 use futures_util::{
     StreamExt,
-    future::BoxFuture,
-    future::{join_all, try_join_all},
+    future::{BoxFuture, join_all, try_join_all},
     stream::FuturesUnordered,
 };
 use rand::seq::SliceRandom;

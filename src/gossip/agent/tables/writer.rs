@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{future::BoxFuture, future::join_all};
+use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{Semaphore, oneshot};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_protocol::{
