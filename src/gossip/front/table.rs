@@ -4,12 +4,14 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use weft_agent::{
     AgentError,
-    tables::{KeyRange, PutOptions},
+    tables::{KeyRange, LaggingMember, PutOptions},
 };
 use weft_protocol::{
+    fault::list,
     model::{Key, NodeId, TableName, Value, printable},
     netdb::{EntryView, PutMode},
 };
+use weft_transport::MemberView;
 
 use crate::{
     Change, Error, ErrorKind, Watch,
@@ -162,7 +164,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::TimedOut`] after `limit`. The writes still spread.
+    /// [`ErrorKind::TimedOut`] after `limit`, with the members that have not confirmed. The writes still spread.
     pub async fn replicated(&self, min_nodes: usize, limit: Duration) -> Result<usize, Error> {
         replicated(&self.runtime, &self.network, min_nodes, limit).await
     }
@@ -285,21 +287,51 @@ pub fn replicated(
 ) -> Call<usize> {
     let network = network.to_owned();
     let applied = runtime.call(async move |node| {
-        node.tables
-            .applied(&network, limit.min(WAIT_MAX), min_nodes)
-            .await
-    });
-    Box::pin(async move {
+        let applied = node.tables.applied(&network, limit.min(WAIT_MAX), min_nodes);
         let (result, confirmed) = applied.await?;
         if result.applied && confirmed >= min_nodes {
-            return Ok(confirmed);
+            return Ok(Ok(confirmed));
         }
         let needed = min_nodes.max(confirmed + result.lacking.len());
-        let message = format!(
-            "after {limit:?} only {confirmed} of {needed} other nodes have confirmed the writes of this node"
-        );
-        Err(Error::new(ErrorKind::TimedOut, message))
+        let lacking = describe_lacking(&result.lacking, &node.agent.handle.members().await?);
+        Ok(Err(format!(
+            "after {limit:?} only {confirmed} of {needed} other nodes have confirmed the writes of this node{lacking}"
+        )))
+    });
+    Box::pin(async move {
+        applied
+            .await?
+            .map_err(|message| Error::new(ErrorKind::TimedOut, message))
     })
+}
+
+/// Names the members that have not confirmed. Confirmations are not relayed, so a member without a direct path never does.
+fn describe_lacking(lacking: &[LaggingMember], members: &[MemberView]) -> String {
+    let (mut all, mut indirect) = (Vec::new(), Vec::new());
+    for LaggingMember { node, name } in lacking {
+        let name = name
+            .as_ref()
+            .map_or_else(|| node.to_string(), ToString::to_string);
+        let health = members
+            .iter()
+            .find(|it| it.node == *node)
+            .map(|it| it.health);
+        if health.is_some_and(|it| it.through > it.direct + it.stream) {
+            indirect.push(name.clone());
+        }
+        all.push(name);
+    }
+    let mut text = String::new();
+    if !all.is_empty() {
+        text += &format!("; {} did not", list(all));
+    }
+    if !indirect.is_empty() {
+        text += &format!(
+            "; this node reaches {} only through other members: check for a firewall or NAT between them",
+            list(indirect)
+        );
+    }
+    text
 }
 
 fn optional<T>(result: Result<T, AgentError>) -> Result<Option<T>, AgentError> {

@@ -61,6 +61,54 @@ async fn nodes_detect_a_failure_and_expire_an_entry() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn timeout_names_the_member_that_only_others_reach() {
+    let ports = Ports::default();
+    let nodes = try_join_all((1..=3).map(|number| start(&ports, number)))
+        .await
+        .unwrap();
+    let table = nodes[0].table("t").unwrap();
+    table.replicated(2, TTL).await.unwrap();
+    ports.send_modify(|ports| {
+        ports.get_mut(&nodes[0].address()).unwrap().blocked = Some(nodes[2].address());
+    });
+    sleep(Duration::from_mins(1)).await;
+    table.put("k", "v").await.unwrap();
+
+    let error = table.replicated(0, Duration::from_secs(1)).await;
+
+    assert_eq!(
+        error.unwrap_err().to_string(),
+        "after 1s only 1 of 2 other nodes have confirmed the writes of this node; n3 did not; \
+         this node reaches n3 only through other members: check for a firewall or NAT between them"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_for_a_sync_and_for_a_member_do_not_poll() {
+    let wakeups = async |is_waiting| {
+        // The seed does not run.
+        let node = start(&Ports::default(), 2).await.unwrap();
+        let table = node.table("t").unwrap();
+        let before = Handle::current().metrics().worker_park_count(0);
+        let limit = Duration::from_secs(10);
+        if is_waiting {
+            let (read, replicated) = tokio::join!(table.get("k"), table.replicated(1, limit));
+            assert!(read.unwrap().is_none() && replicated.is_err());
+        } else {
+            sleep(limit).await;
+        }
+        let after = Handle::current().metrics().worker_park_count(0);
+        node.stop().await.unwrap();
+        after - before
+    };
+
+    let (idle, waiting) = (wakeups(false).await, wakeups(true).await);
+
+    // A check every 50 ms would add 80 to the read alone.
+    assert!(waiting < idle + 40, "{waiting}, {idle}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn id_comes_from_the_randomness_of_the_host() {
     let id = async |number| start(&Ports::default(), number).await.unwrap().id();
 
@@ -77,6 +125,7 @@ async fn start(ports: &Ports, number: u8) -> Result<Node, crate::Error> {
     let address = host.address;
     let builder = NodeBuilder::on(Arc::new(host))
         .secret(SECRET)
+        .name(format!("n{number}"))
         .listen(address)
         .seed("192.0.2.1");
     builder.runtime(Handle::current()).start().await
@@ -90,6 +139,8 @@ struct OpenPort {
     node: NodeId,
     datagrams: mpsc::Sender<(Vec<u8>, SocketAddr)>,
     handler: Option<Arc<dyn Handler>>,
+    /// Nothing passes between the two ports.
+    blocked: Option<SocketAddr>,
 }
 
 #[derive(Clone)]
@@ -112,6 +163,7 @@ impl VirtualHost {
         let (own, other) = ports
             .get(&self.address)
             .zip(ports.get(&addr))
+            .filter(|(own, other)| own.blocked != Some(addr) && other.blocked != Some(self.address))
             .ok_or_else(|| refused(addr))?;
         Ok((own.node, other.clone()))
     }
@@ -148,6 +200,7 @@ impl Host for VirtualHost {
             node: tls.node(),
             datagrams,
             handler: None,
+            blocked: None,
         };
         let ports = self.ports.clone();
         ports.send_modify(|ports| drop(ports.insert(address, port)));
