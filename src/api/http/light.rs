@@ -11,7 +11,7 @@ use axum::{
 use futures_util::{Stream, stream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use weft_agent::RunningNode;
+use weft_agent::{AgentError, RunningNode};
 use weft_controller::Disk;
 
 use super::{
@@ -47,6 +47,13 @@ async fn status(State((node, _)): LightState) -> JsonResult<Status> {
     let own = members.iter().find(|named| named.member.ours);
     let own = own
         .ok_or_else(|| Failure::new(Code::Failed, "this node is missing in its own member list"))?;
+    let uptime = node
+        .agent
+        .handle
+        .status()
+        .await
+        .map_err(AgentError::from)?
+        .uptime;
     Ok(Json(Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: node.agent.dialer.tls().cluster(),
@@ -54,7 +61,7 @@ async fn status(State((node, _)): LightState) -> JsonResult<Status> {
         name: node.agent.name.clone(),
         address: own.member.addr,
         ready: own.version.is_some(),
-        uptime_ms: 0,
+        uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
         leader: None,
         raft: RaftSummary::default(),
         members: members::counts(&members),
