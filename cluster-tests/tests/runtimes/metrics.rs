@@ -1,6 +1,6 @@
 //! The metrics server, the dashboard and the alert rules, checked with `promtool`.
 
-use std::{fs, net::TcpListener};
+use std::{fs, net::TcpListener, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, run, until};
@@ -58,6 +58,27 @@ async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> an
             .contains("no_such_route")
     );
     cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs promtool"]
+async fn metrics_of_a_light_node_pass_the_check_of_prometheus() -> anyhow::Result<()> {
+    require(&["promtool"])?;
+    let builder = || {
+        let builder = weft_gossip::Node::builder().listen("127.0.0.1:0");
+        builder.secret("5f0c3a9be4d17268c1a04f7d93b62e85a7d4c019f3e86b2d50c97a1e84f36db2")
+    };
+    let first = builder().start().await?;
+    let second = builder().seed(first.address()).start().await?;
+    let table = second.table("t")?;
+    table.put("k", "v").await?;
+    table.replicated(1, Duration::from_mins(1)).await?;
+    let place = tempfile::tempdir()?;
+
+    fs::write(place.path().join("scrape"), first.metrics().await?)?;
+
+    let checked = shell(place.path(), "promtool check metrics < scrape").await?;
+    checked.done().map(drop)
 }
 
 #[tokio::test]

@@ -1,6 +1,9 @@
 //! Embedded nodes under passing faults.
 
-use std::time::Duration;
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 use cluster_tests::cluster::{
     Cluster, Observation, Profile, Underlay, open_in, until, until_within,
@@ -167,22 +170,35 @@ async fn node_that_is_not_reached_at_its_address_names_advertise() -> anyhow::Re
 #[tokio::test]
 #[ignore = "needs root and ip"]
 async fn node_with_a_seed_on_its_host_leaves_the_loopback_address() -> anyhow::Result<()> {
-    let cluster = on_first_host(1).await?;
-    let builder = || Node::builder().secret(OLD).listen(":0");
-    let first = start_in(&cluster, 0, builder()).await??;
-    assert!(!first.address().ip().is_loopback());
+    for (underlay, loopback) in [
+        (Underlay::create(1)?, IpAddr::from(Ipv4Addr::LOCALHOST)),
+        (Underlay::create_v6(1)?, Ipv6Addr::LOCALHOST.into()),
+    ] {
+        let own = underlay.address(0);
+        let cluster = Cluster::empty_on(WEFT, underlay)?;
+        let founder = start_in(&cluster, 0, Node::builder().listen(":0")).await??;
+        let seed = SocketAddr::new(loopback, founder.address().port());
+        let with_token = Node::builder()
+            .listen(":0")
+            .join(seed, founder.token().await?);
+        let with_token = start_in(&cluster, 0, with_token).await??;
 
-    let seed = format!("127.0.0.1:{}", first.address().port());
-    let second = start_in(&cluster, 0, builder().seed(seed)).await??;
+        let first = start_in(&cluster, 0, Node::builder().secret(OLD).listen(":0")).await??;
+        let seed = SocketAddr::new(loopback, first.address().port());
+        let with_secret = Node::builder().secret(OLD).listen(":0").seed(seed);
+        let with_secret = start_in(&cluster, 0, with_secret).await??;
+        let light = weft_gossip::Node::builder().secret(OLD).listen(":0");
+        let light = run_in(&cluster, 0, light.seed(seed).start()).await??;
 
-    until_within(DEADLINE, "both have the address of the host", async || {
-        let address = second.address().ip();
-        Ok(Observation::when(address == first.address().ip(), || {
-            address.to_string()
-        }))
-    })
-    .await?;
-    cluster.end().await
+        until_within(DEADLINE, "all have the address of the host", async || {
+            let addresses = [with_token.address(), with_secret.address(), light.address()];
+            let have_moved = addresses.iter().all(|address| address.ip() == own);
+            Ok(Observation::when(have_moved, || format!("{addresses:?}")))
+        })
+        .await?;
+        cluster.end().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -219,16 +235,24 @@ async fn start_on_host(cluster: &Cluster, host: usize) -> anyhow::Result<Node> {
     Ok(start_in(cluster, host, member_of(cluster, Node::builder()).await?).await??)
 }
 
-/// The threads of a node have the network namespace of the thread that starts it.
 async fn start_in(
     cluster: &Cluster,
     host: usize,
     builder: NodeBuilder,
 ) -> anyhow::Result<Result<Node, weft::node::Error>> {
+    run_in(cluster, host, builder.start()).await
+}
+
+/// The threads of a node have the network namespace of the thread that starts it.
+async fn run_in<T: Send + 'static>(
+    cluster: &Cluster,
+    host: usize,
+    start: impl Future<Output = T> + Send + 'static,
+) -> anyhow::Result<T> {
     let namespace = cluster.underlay()?.host(host).path();
     let start = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-        Ok(runtime.block_on(builder.start()))
+        Ok(runtime.block_on(start))
     };
     tokio::task::spawn_blocking(move || open_in(namespace, start)).await?
 }
