@@ -128,6 +128,10 @@ impl Raft {
         let raft = runtime::with_leadership(leadership.clone(), raft)
             .await
             .map_err(|fatal| RaftError::Log(fatal.to_string()))?;
+        // openraft's metrics are empty until its task has started, which this answer shows.
+        raft.with_raft_state(|_| ())
+            .await
+            .map_err(|fatal| RaftError::Log(fatal.to_string()))?;
         let (missed_leader, missed_leader_changes) = watch::channel(FailedLeader::default());
         let tasks = TaskTracker::new();
         tasks.spawn(follow_leadership(

@@ -159,8 +159,9 @@ async fn only_voter_leads_immediately_after_a_restart() {
     cluster.create(1, "before").await;
     cluster.kill(1).await;
 
-    cluster.start(1).await;
+    let restarted = cluster.start(1).await;
 
+    assert_eq!(restarted.status().voters, [NodeId(1)]);
     cluster
         .until("node 1 is the leader", || cluster.leader() == Some(1))
         .await;
