@@ -321,6 +321,14 @@ impl Owners {
         self.writers(network).any(|node| node != self.me)
     }
 
+    /// Returns whether a node that is down or unknown to membership can have entries in `network`.
+    pub(crate) fn has_absent_writer(&self, network: NetworkId) -> bool {
+        self.retained.keys().any(|node| {
+            let owner = self.owners.get(node);
+            owner.is_some_and(|owner| owner.has_attachment(network))
+        })
+    }
+
     pub(crate) fn is_listed(&self, network: NetworkId) -> bool {
         self.listed.contains(&network)
     }

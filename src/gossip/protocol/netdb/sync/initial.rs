@@ -120,7 +120,11 @@ impl AntiEntropy {
         network: NetworkId,
     ) {
         self.begin_initial_sync(parts, now, network);
-        if self.is_empty_elsewhere(parts.store, network) {
+        // An absent writer may be a live one that this node is about to meet. Its entries must be here by then.
+        let has_peer_copy = |store: &mut LogStore| {
+            store.owners().has_absent_writer(network) && !store.nearest(network, 1).is_empty()
+        };
+        if self.is_empty_elsewhere(parts.store, network) && !has_peer_copy(parts.store) {
             return self.set_state(network, SyncState::Synced);
         }
         let neighbours = parts.store.nearest(network, 1);

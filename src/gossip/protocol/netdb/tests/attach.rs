@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::net::{APP, TestNetwork};
 use crate::{
-    model::{NetworkId, NodeId},
+    model::{Boot, NetworkId, NodeId},
     netdb::{ATTACH_TABLE, BarrierResult, SyncState, WriteError},
 };
 
@@ -52,6 +52,24 @@ fn late_member_delays_a_barrier_and_fetches_the_entries() {
     assert_eq!((early, seen.as_deref()), (None, Some("v")));
     let ended = net.dbs.get_mut(&1).unwrap().poll_barrier();
     assert_eq!(ended, Some((barrier, BarrierResult::Everywhere)));
+}
+
+#[test]
+fn entries_of_a_writer_that_is_not_known_as_alive_are_fetched() {
+    let mut net = carrying(3, &[1, 2, 3]);
+    attach_listed(&mut net, &[1, 3]);
+    net.put(3, "web", "v");
+    let (now, late) = (net.now.instant, net.dbs.get_mut(&2).unwrap());
+    late.handle_member_down(now, NodeId(3));
+
+    attach_listed(&mut net, &[2]);
+    let late = net.dbs.get_mut(&2).unwrap();
+    late.handle_members_up_at(now, &[(NodeId(3), Boot(1))]);
+
+    // A read waits for that.
+    assert!(late.is_catching_up(Some(APP), now));
+    net.deliver_all();
+    assert_eq!(net.seen(2, "web").as_deref(), Some("v"));
 }
 
 #[test]
