@@ -367,12 +367,8 @@ async fn join_seeds(
     let mut rng = clock::entropy();
     let started = Instant::now();
     let name_free_within = NAME_FREE_WITHIN.max(config.membership.suspect_for * 4);
-    let mut first_seeds = Some(resolve_for_start(&config.join, &log).await);
     loop {
-        let seeds = match first_seeds.take() {
-            Some(seeds) => seeds,
-            None => resolve(&config.join, &log).await,
-        };
+        let seeds = resolve(&config.join, &log).await;
         let joined = join::join_logged(&seeds, (newcomer, token), LOG_EVERY, &mut rng, &log);
         match joined.await {
             Ok(admission) => return Ok(admission),
@@ -460,11 +456,6 @@ fn refused(error: &JoinError) -> DaemonError {
 /// Returns the addresses of the seeds: see [`search::resolve`].
 pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
     search::resolve(&DaemonHost, &host_ports(seeds), log).await
-}
-
-/// As [`resolve`], without slow names: see [`search::resolve_for_start`].
-pub(super) async fn resolve_for_start(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
-    search::resolve_for_start(&DaemonHost, &host_ports(seeds), log).await
 }
 
 /// Returns the addresses of a host.

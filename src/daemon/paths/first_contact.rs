@@ -106,7 +106,7 @@ async fn detect_firewall(
     if members.is_empty() {
         return Ok(());
     }
-    let seeds = member::resolve_for_start(seeds, &RetryLog::default()).await;
+    let seeds = member::resolve(seeds, &RetryLog::default()).await;
     let mut answers: FuturesUnordered<_> = members
         .into_iter()
         .filter(|member| seeds.contains(&member.addr))
