@@ -3,6 +3,7 @@
 mod addresses;
 mod changes;
 mod cuts;
+mod embedded;
 mod firewalls;
 mod generated;
 mod isolation;
