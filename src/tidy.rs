@@ -38,7 +38,7 @@ const TOP_LEVEL: [&str; 13] = [
 #[test]
 fn modules_of_core_use_only_modules_before_them() {
     check_order("src/gossip/protocol", PROTOCOL_MODULES);
-    check_order("src/core", CORE_MODULES);
+    check_order("src/control/core", CORE_MODULES);
 }
 
 #[test]
@@ -62,14 +62,14 @@ fn packages_of_gossip_use_no_other_package_of_weft() {
 
 #[test]
 fn modules_of_the_controller_use_only_modules_before_them() {
-    check_order("src/controller", CONTROLLER_MODULES);
+    check_order("src/overlay/controller", CONTROLLER_MODULES);
 }
 
 #[test]
 fn labels_and_options_are_declared_in_one_table() {
     let mut files = rust_files("src");
     files.retain(|path| {
-        !path.starts_with(root().join("src/core/keys")) && !path.ends_with("store/file.rs")
+        !path.starts_with(root().join("src/control/core/keys")) && !path.ends_with("store/file.rs")
     });
     files.retain(|path| {
         let text = fs::read_to_string(path).unwrap();
@@ -79,7 +79,7 @@ fn labels_and_options_are_declared_in_one_table() {
     assert_eq!(
         files,
         Vec::<PathBuf>::new(),
-        "declare the key in src/core/keys"
+        "declare the key in src/control/core/keys"
     );
 }
 
@@ -122,13 +122,14 @@ fn each_deliberate_defect_is_activated_by_a_test() {
 #[test]
 fn each_folder_of_src_is_a_package_of_the_map() {
     let map = include_str!("lib.rs");
-    let entries = ["src", "src/gossip"].map(|folder| fs::read_dir(root().join(folder)).unwrap());
+    let floors = ["gossip", "control", "overlay", "program"];
+    let entries = floors.map(|floor| fs::read_dir(root().join("src").join(floor)).unwrap());
     let paths = entries
         .into_iter()
         .flatten()
         .map(|entry| entry.unwrap().path());
 
-    for folder in paths.filter(|path| path.is_dir() && !path.ends_with("gossip")) {
+    for folder in paths.filter(|path| path.is_dir()) {
         let name = folder.file_name().unwrap().to_str().unwrap();
         assert!(folder.join("Cargo.toml").is_file(), "{name} is no package");
         assert!(map.contains(&format!("`{name}`")), "lib.rs lacks {name}");

@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn limit_is_that_of_the_manual() {
-        let manual = include_str!("../../../../docs/reference/guarantees.md");
+        let manual = include_str!("../../../../../docs/reference/guarantees.md");
         let seconds = ISOLATED_AFTER_MS as f64 / 1e3;
 
         assert!(manual.contains(&format!("reaches no peer within {seconds} s of its start")));

@@ -12,7 +12,7 @@ use weft_transport::trust::SharedSecrets;
 use super::{FIXED_NODES, containers};
 use crate::local::settings::NodeSettings;
 
-const COMPOSE_FILE: &str = include_str!("../../../docker-compose.yml");
+const COMPOSE_FILE: &str = include_str!("../../../../docker-compose.yml");
 /// The name of the project of that file, unless the user sets one.
 const DEFAULT_NAME: &str = "weft";
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";

@@ -8,7 +8,7 @@ use weft_core::keys::COMPOSE_IMAGE;
 
 use super::containers::{docker, printed};
 
-const DOCKERFILE: &str = include_str!("../../../Dockerfile");
+const DOCKERFILE: &str = include_str!("../../../../Dockerfile");
 
 /// Builds the image `tag`.
 pub async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {

@@ -250,7 +250,7 @@ fn debug_output_hides_the_token() {
 
 #[test]
 fn examples_in_the_packaged_configuration_are_valid() {
-    let file = include_str!("../../../packaging/weft.toml");
+    let file = include_str!("../../../../packaging/weft.toml");
     let settings = file.lines().filter_map(|line| line.strip_prefix('#'));
     let settings: Vec<&str> = settings.filter(|line| !line.starts_with(' ')).collect();
 
