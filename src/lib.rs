@@ -202,9 +202,10 @@ pub mod controller {
 /// The decisions of a node, without IO.
 pub mod core {
     pub use weft_core::{
-        allocator, diagnosis, ipam, keys, membership, model, netdb, node, overlay, paths, policy,
-        prevote, services, stale, tables, watch, wire,
+        allocator, ipam, keys, membership, model, netdb, node, paths, prevote, stale, tables,
+        watch, wire,
     };
+    pub use weft_rules::{diagnosis, overlay, policy, services};
 }
 
 /// Start and stop of the daemon.
@@ -257,20 +258,20 @@ pub mod dns {
 
 /// The contract of drivers, their registry, and the drivers of Weft.
 pub mod driver {
-    #[doc(hidden)]
-    pub use weft_driver::means_already_exists;
     #[expect(deprecated, reason = "former names stay")]
     pub use weft_driver::{
         AddressRequest, Agreed, Allocation, Capability, DEFAULT_IPAM, DataplaneHealth,
-        DataplaneView, DataplaneWarning, Decoded, Driver, DriverError, DriverSource, EchoSender,
-        Encryption, EncryptionView, EventBatch, Found, InterfaceName, IpamCapability, IpamDriver,
-        IpamError, Joined, Kind, NOT_FOUND_FOR, NULL_IPAM, NetworkAllocator, NodePlace, Notify,
-        Null, ObjectType, ObjectTypeError, Options, Origin, Overlay, PluginHealth, PluginListed,
-        PluginOrigin, Plugins, Pool, PoolRequest, Position, Progress, ReconcileCause, Reconciled,
-        Registry, RegistryError, RegistryKind, Remote, RemoteIpam, Route, SOURCE_DEADLINE,
-        SandboxPlace, Scope, SourceError, SourceLookup, Spaces, TableEvent, TableInterest,
-        TunnelRequest, Veto, Why, bridge_options, pick_pool,
+        DataplaneView, DataplaneWarning, Decoded, Driver, DriverError, DriverSource,
+        EncryptionView, EventBatch, Found, InterfaceName, IpamCapability, IpamDriver, IpamError,
+        Joined, Kind, NOT_FOUND_FOR, NULL_IPAM, NetworkAllocator, NodePlace, Notify, Null,
+        ObjectType, ObjectTypeError, Options, Origin, PluginHealth, PluginListed, PluginOrigin,
+        Pool, PoolRequest, Position, Progress, ReconcileCause, Reconciled, Registry, RegistryError,
+        RegistryKind, Route, SOURCE_DEADLINE, SandboxPlace, Scope, SourceError, SourceLookup,
+        Spaces, TableEvent, TableInterest, TunnelRequest, Veto, Why, bridge_options, pick_pool,
     };
+    #[doc(hidden)]
+    pub use weft_drivers::means_already_exists;
+    pub use weft_drivers::{EchoSender, Encryption, Overlay, Plugins, Remote, RemoteIpam};
 }
 
 /// Membership and replicated tables in your own program.

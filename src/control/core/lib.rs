@@ -1,19 +1,21 @@
-//! The decisions of the allocator and of the container network: pure state machines, as in `weft-protocol`. No socket, clock,
-//! entropy, file, task, lock or `async`.
+//! The decisions of the allocator: pure state machines, as in `weft-protocol`. No socket, clock, entropy, file, task, lock or
+//! `async`.
 //!
-//! It re-exports the modules of that package, so the packages above it need only one path.
+//! Each member can create networks, become the leader, or be asked for its state. So [`overlay`], [`hosts`], [`policy`] and
+//! [`diagnosis`] have the options and the answers that it must understand without a container network.
+//!
+//! This package re-exports the modules of `weft-protocol`, so the packages above it need only one path.
 
 pub mod allocator;
 pub mod diagnosis;
+pub mod hosts;
 pub mod ipam;
 #[doc(hidden)]
 pub mod keys;
 pub mod model;
 pub mod overlay;
-#[doc(hidden)]
 pub mod policy;
 pub mod prevote;
-pub mod services;
 pub mod tables;
 
 #[doc(hidden)]

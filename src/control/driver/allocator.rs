@@ -14,7 +14,8 @@ use crate::core::{
 };
 
 /// Why an option that an allocator may have used is fixed.
-pub(super) const ALLOCATED: &str = "this option cannot change, because the resources of the network are allocated: create another network";
+#[doc(hidden)]
+pub const ALLOCATED: &str = "this option cannot change, because the resources of the network are allocated: create another network";
 
 /// Resources that the cluster's allocator (`core::allocator`) assigns to a network together with its id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

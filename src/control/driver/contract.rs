@@ -15,14 +15,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{DataplaneHealth, DataplaneView, EncryptionView, TunnelRequest};
-use crate::{
-    core::model::{
+use super::{DataplaneError, DataplaneHealth, DataplaneView, EncryptionView, TunnelRequest};
+use crate::core::{
+    model::{
         EndpointId, EndpointRecord, Key, Mac, NetworkId, NetworkRecord, NodeId, Prefix, Subnet,
         TableEntry, TableName, Value,
     },
-    core::{overlay::TunnelResult, watch::EntryScope},
-    dataplane::DataplaneError,
+    overlay::TunnelResult,
+    watch::EntryScope,
 };
 
 /// The scope of resources or connectivity.
@@ -636,11 +636,13 @@ pub trait Driver: Send + Sync {
 }
 
 /// Why a driver rejects each change of options.
-pub(super) const NO_UPDATES: &str =
+#[doc(hidden)]
+pub const NO_UPDATES: &str =
     "this driver cannot change the options of a network: create another network";
 
 /// Returns the error of such a driver, if that of another node has accepted a change.
-pub(super) fn cannot_update(network: &NetworkRecord) -> DriverError {
+#[doc(hidden)]
+pub fn cannot_update(network: &NetworkRecord) -> DriverError {
     DriverError::Refused {
         driver: crate::core::model::driver_name::text(&network.driver).into_owned(),
         reason: "it cannot change the options of a network: upgrade it, or create another network"
@@ -649,7 +651,8 @@ pub(super) fn cannot_update(network: &NetworkRecord) -> DriverError {
 }
 
 /// Returns an error if `options` adds, changes or removes an option of the network for which `is_fixed` returns true.
-pub(super) fn reject_change(
+#[doc(hidden)]
+pub fn reject_change(
     network: &NetworkRecord,
     options: &BTreeMap<String, String>,
     is_fixed: impl Fn(&str) -> bool,

@@ -16,7 +16,7 @@ use crate::core::model::{
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Null;
 
-fn done<T: Send + Default + 'static>() -> BoxFuture<'static, Result<T, DriverError>> {
+pub(crate) fn done<T: Send + Default + 'static>() -> BoxFuture<'static, Result<T, DriverError>> {
     Box::pin(future::ready(Ok(T::default())))
 }
 

@@ -6,7 +6,18 @@ use crate::core::{
     model::{NetworkId, NodeId},
     overlay::{ComparedItem, PeerStatus, ProbeDepth, Tunnel, TunnelFault},
 };
-use crate::dataplane::WireguardKind;
+
+/// The name of the WireGuard interface.
+pub const WIREGUARD_INTERFACE: &str = "weft-wg";
+
+/// An implementation of WireGuard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WireguardKind {
+    /// That of the kernel.
+    Kernel,
+    /// A process of this program.
+    Userspace,
+}
 
 /// Whether a driver's data plane carries the packets of this node.
 #[derive(Clone, PartialEq, Eq, Debug)]

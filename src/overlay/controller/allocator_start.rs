@@ -14,7 +14,6 @@ use tracing_mutex::stdsync::Mutex;
 use weft_agent::search::SeedSearch;
 use weft_core::{
     allocator::{Action, AllocatorError},
-    diagnosis::list,
     ipam::DefaultPools,
     membership::MemberStatus,
     model::{NetworkId, NodeId},
@@ -22,6 +21,7 @@ use weft_core::{
     wire::founding::FoundingId,
 };
 use weft_raft::{ProposeError, Raft};
+use weft_rules::diagnosis::list;
 use weft_store::Store;
 use weft_transport::{Backoff, Handle, Stopped};
 

@@ -2,14 +2,14 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-use weft_core::{
+use weft_core::model::{NetworkId, Port};
+use weft_rules::{
     diagnosis::{
         Diagnosis,
         cluster::ClusterStatus,
         replicas::Verification,
         trace::{SourceError, Trace},
     },
-    model::{NetworkId, Port},
     overlay::ComparedItem,
 };
 

@@ -13,15 +13,13 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use weft_core::{
-    diagnosis::{
-        Severity,
-        fault::{FaultCode, FaultSubject, NodeFault},
-    },
-    model::{ClusterId, Name, NetworkId, NodeId},
-};
+use weft_core::model::{ClusterId, Name, NetworkId, NodeId};
 use weft_driver::{DataplaneHealth, EncryptionView, Registry};
 use weft_raft::{Raft, RaftStatus, Role};
+use weft_rules::diagnosis::{
+    Severity,
+    fault::{FaultCode, FaultSubject, NodeFault},
+};
 use weft_store::Store;
 use weft_transport::{Handle, NodeStatus};
 

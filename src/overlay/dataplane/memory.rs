@@ -5,12 +5,10 @@ use std::{collections::BTreeMap, sync::PoisonError};
 
 use futures_util::future::{self, BoxFuture};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_rules::overlay::{DataplaneState, Link, LinkId};
 
 use super::{Dataplane, DataplaneError, Step};
-use crate::core::{
-    model::{NetworkId, Vni},
-    overlay::{DataplaneState, Link, LinkId},
-};
+use crate::core::model::{NetworkId, Vni};
 
 /// Stores the state in memory. An empty network uses no memory.
 #[derive(Debug, Default)]

@@ -2,10 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::core::{
-    model::{Mac, Vni, Vtep},
-    overlay::{DataplaneState, Link, LinkId, VtepAllowlist},
-};
+use weft_rules::overlay::{DataplaneState, Link, LinkId, VtepAllowlist};
+
+use crate::core::model::{Mac, Vni, Vtep};
 
 /// One change of the kernel state.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -3,12 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use proptest::{collection::btree_map, prelude::*, sample::select};
+use weft_rules::overlay::{Link, LinkId, VtepAllowlist};
 
 use super::*;
-use crate::core::{
-    model::{Vni, Vtep},
-    overlay::{Link, LinkId, VtepAllowlist},
-};
+use crate::core::model::{Vni, Vtep};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]

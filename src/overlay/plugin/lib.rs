@@ -31,6 +31,8 @@ use tokio::{
 };
 use tracing_mutex::stdsync::Mutex;
 
+pub use weft_driver::{PluginHealth, PluginListed, PluginOrigin};
+
 pub use activations::Activations;
 pub use client::{CallError, Client, LateResponse, PluginAddress, SocketIdentity};
 pub use discovery::{Directories, DiscoveryError};
@@ -78,15 +80,6 @@ pub enum LookupMode {
     Acquire,
 }
 
-/// The type of a plugin.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PluginOrigin {
-    /// A managed plugin with this id (v2).
-    Managed(String),
-    /// A plugin with a socket or spec file (v1).
-    Legacy,
-}
-
 /// An available plugin.
 #[derive(Clone, Debug)]
 pub struct Plugin {
@@ -124,42 +117,14 @@ impl Plugin {
     }
 }
 
-/// A plugin in a list, with its state.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PluginListed {
-    /// The name for lookups.
-    pub name: String,
-    /// Its type.
-    pub origin: PluginOrigin,
-    /// Its address, or `None` if its file cannot be read.
-    pub address: Option<String>,
-    /// Its state.
-    pub state: PluginHealth,
-    /// The names of its capabilities, as reported by the plugin.
-    pub capabilities: BTreeSet<String>,
-    /// The number of users on this node. `None` for a v1 plugin.
-    pub users: Option<u32>,
-}
-
-/// The state of a plugin.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PluginHealth {
-    /// Available.
-    Enabled,
-    /// Disabled in the engine.
-    Disabled,
-    /// It does not respond, or its file is invalid.
-    Broken(String),
-}
-
-impl PluginListed {
-    fn of(plugin: Plugin, state: PluginHealth) -> Self {
-        Self {
-            name: plugin.name,
-            origin: plugin.origin,
-            address: Some(plugin.client.address().to_string()),
+impl Plugin {
+    fn into_listed(self, state: PluginHealth) -> PluginListed {
+        PluginListed {
+            name: self.name,
+            origin: self.origin,
+            address: Some(self.client.address().to_string()),
             state,
-            capabilities: plugin.capabilities,
+            capabilities: self.capabilities,
             users: None,
         }
     }
@@ -352,7 +317,7 @@ impl Getter {
                     PluginHealth::Disabled
                 };
                 let users = Some(self.users(&managed.id));
-                let listed = PluginListed::of(managed.plugin(&self.config), state);
+                let listed = managed.plugin(&self.config).into_listed(state);
                 PluginListed { users, ..listed }
             })
             .collect();
@@ -385,7 +350,7 @@ impl Getter {
         };
         // Not from the cache: a plugin that was killed leaves its socket.
         match self.activate(&name, address.clone()).await {
-            Ok(plugin) => Some(PluginListed::of(plugin, PluginHealth::Enabled)),
+            Ok(plugin) => Some(plugin.into_listed(PluginHealth::Enabled)),
             Err(error) => Some(broken(name, Some(&address), error.to_string())),
         }
     }

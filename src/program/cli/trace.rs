@@ -7,7 +7,8 @@ use weft_api::{
         diagnosis::{PolicyTrace, StepResult, TraceQuery},
     },
 };
-use weft_core::{diagnosis::label, model::printable};
+use weft_core::model::printable;
+use weft_rules::diagnosis::label;
 
 use super::{
     args::TraceArgs,

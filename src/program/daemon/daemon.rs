@@ -42,12 +42,14 @@ use weft_core::{
     wire::{renewal::CertificateStatus, signature::ChecksumSigner},
 };
 use weft_dataplane::Kernel;
-use weft_dns::{self as dns, Upstream};
-use weft_driver::Overlay;
+use weft_dns as dns;
+use weft_dns::Upstream;
+use weft_drivers::Overlay;
 use weft_raft::{ClusterLogUpdate, Raft, RaftConfig, RaftTimings};
 use weft_store::Store;
+use weft_transport as runtime;
 use weft_transport::{
-    self as runtime, Handle, Sockets,
+    Handle, Sockets,
     clock::{self, Clock},
     streams::{self, Dialer, Limits, Tls},
 };

@@ -21,14 +21,18 @@ use weft_controller::{
 };
 use weft_core::{
     model::{Name, NetworkId, NodeId, Vtep},
-    overlay::{Underlay, WireguardKeys},
     paths::PATHS_CAPABILITY,
-    policy::POLICY_CAPABILITY,
 };
 use weft_dataplane::{Dataplane, Kernel, Memory};
 use weft_dns as dns;
-use weft_driver::{Encryption, Overlay, Plugins, Registry};
-use weft_plugin::{self as plugin, Directories, Getter};
+use weft_driver::Registry;
+use weft_drivers::{Encryption, Overlay, Plugins};
+use weft_plugin as plugin;
+use weft_plugin::{Directories, Getter};
+use weft_rules::{
+    overlay::{Underlay, WireguardKeys},
+    policy::POLICY_CAPABILITY,
+};
 use weft_store::Store;
 use weft_transport::{clock, host_address::source_towards};
 

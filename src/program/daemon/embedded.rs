@@ -20,7 +20,8 @@ use weft_core::{
     membership::MemberStatus,
     model::{Label, Labels},
 };
-use weft_driver::{Overlay, Registry, RegistryError};
+use weft_driver::{Registry, RegistryError};
+use weft_drivers::Overlay;
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 

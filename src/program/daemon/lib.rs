@@ -63,8 +63,8 @@ pub use weft_agent::{address::default_source, threads::may_block};
 use weft_core::{
     model::{ClusterId, Name, NodeId},
     netdb::GossipSettings,
-    services::ports::PortRanges,
 };
+use weft_rules::services::ports::PortRanges;
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 

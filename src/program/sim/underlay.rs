@@ -3,10 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
-use weft_core::{
-    model::{Instant, NodeId, Vtep},
-    overlay::wireguard_node,
-};
+use weft_core::model::{Instant, NodeId, Vtep};
+use weft_rules::overlay::wireguard_node;
 
 use super::{
     link::Links,

@@ -2,7 +2,7 @@
 
 pub use weft_protocol::fault::{FaultCode, FaultSubject, NodeFault};
 
-use super::{Check, Finding, Severity, host::UNREACHABLE};
+use super::{Check, Finding, Severity, UNREACHABLE};
 
 impl Check {
     /// Returns the check of `weft doctor` that fails for a fault.

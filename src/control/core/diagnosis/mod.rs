@@ -1,23 +1,9 @@
-//! Finds the causes of faults: on one host, between nodes, and on the path of a connection.
+//! What a member reports about itself: its findings, and the summary of its replica.
 //!
-//! The nodes gather facts, and these modules decide what they mean. [`Check`] is the one list of checks that `weft status`,
-//! `weft doctor` and the web page share.
+//! [`Check`] is the one list of checks that `weft status`, `weft doctor` and the web page share.
 
-#[doc(hidden)]
-pub mod absence;
-pub mod cluster;
-#[doc(hidden)]
-pub mod evidence;
-#[doc(hidden)]
-pub mod failures;
-#[doc(hidden)]
+mod answers;
 pub mod fault;
-pub mod firewall;
-pub mod host;
-#[doc(hidden)]
-pub mod packets;
-pub mod replicas;
-pub mod trace;
 
 use std::collections::BTreeSet;
 
@@ -25,9 +11,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use weft_protocol::fault::{Severity, list};
 
+pub use self::answers::{NodeReport, ReplicaSummary};
+
 /// Why a check is skipped that fails because of another one.
 #[doc(hidden)]
 pub const DEPENDENT: &str = "depends on another finding";
+
+/// The checks that fail on a host that gets no packets from other nodes.
+pub const UNREACHABLE: [Check; 4] = [Check::Gossip, Check::Members, Check::Leader, Check::Tunnels];
 
 /// A subject that is checked, in the order from causes to their effects.
 #[derive(
@@ -204,7 +195,7 @@ impl Finding {
         self
     }
 
-    /// Adds the result of [`firewall::Firewall::opening_command`].
+    /// Adds the command that opens a firewall, if there is one.
     #[doc(hidden)]
     #[must_use]
     pub fn opened_by(mut self, command: Option<String>) -> Self {

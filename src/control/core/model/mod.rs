@@ -6,7 +6,6 @@ mod internal;
 
 pub use internal::{INTERNAL_OPTION, is_internal};
 pub use weft_protocol::model::*;
-pub(crate) use weft_protocol::{as_text, strings};
 
 pub use crate::tables::former_names::{
     CAPABILITIES_TABLE, DNS_NAMES_TABLE, LABELS_TABLE, NAMES_TABLE,

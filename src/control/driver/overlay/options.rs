@@ -6,12 +6,12 @@ use crate::{
     DriverError, bridge_options,
     contract::{is_foreign_option, reject_change},
     core::{
+        keys,
         model::{NetworkRecord, is_internal},
         overlay::{
             ENCRYPTED_OPTION, MTU_OPTIONS, TunnelSettings, Underlay, is_encrypted, mtu_option,
             wireguard_node,
         },
-        policy::{ALLOW, MODE_OPTION},
     },
 };
 
@@ -27,13 +27,13 @@ const SIMILAR: f64 = 0.7;
 
 /// The same for the options of the policy, which would count as foreign ones, and leave the network open.
 const OF_POLICY: [(&str, &str); 2] = [
-    (MODE_OPTION, "unknown option; did you mean weft.policy?"),
-    (ALLOW, "unknown option; did you mean weft.allow?"),
+    (keys::POLICY, "unknown option; did you mean weft.policy?"),
+    (keys::ALLOW, "unknown option; did you mean weft.allow?"),
 ];
 const SIMILAR_TO_POLICY: f64 = 0.9;
 
 /// Rejects options that no overlay network has or applies. Only for networks that are being created: earlier releases stored them.
-pub(super) fn check_names(options: &BTreeMap<String, String>) -> Result<(), DriverError> {
+pub fn check_names(options: &BTreeMap<String, String>) -> Result<(), DriverError> {
     check_added(options, is_internal(options))
 }
 
@@ -73,7 +73,7 @@ fn check_added(options: &BTreeMap<String, String>, is_internal: bool) -> Result<
 }
 
 /// Rejects new options that no network has, and changes that a running network cannot follow.
-pub(super) fn check_changes(
+pub fn check_changes(
     network: &NetworkRecord,
     options: &BTreeMap<String, String>,
 ) -> Result<(), DriverError> {
@@ -103,7 +103,7 @@ pub(super) fn check_changes(
 }
 
 /// Returns the tunnel settings of a network on this underlay.
-pub(super) fn settings(
+pub fn settings(
     options: &BTreeMap<String, String>,
     underlay: Underlay,
 ) -> Result<TunnelSettings, DriverError> {

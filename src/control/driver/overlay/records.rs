@@ -1,27 +1,26 @@
-//! Peer records in the table `overlay_peers`: encoding of local ones, validation of remote ones.
+//! What the join of an endpoint returns: its routes, and its peer record for the table `overlay_peers`.
 
 use std::net::IpAddr;
 
-use super::network::OverlayNetworkState;
 use crate::{
-    DriverError, InterfaceName, Joined, ObjectType, Route, TableEvent, TableInterest,
+    DriverError, InterfaceName, Joined, ObjectType, Route, TableInterest,
     contract::check_subnet,
     core::{
-        model::{EndpointRecord, NetworkRecord, NodeId, PeerRecord, Prefix, Subnet, Value, Vtep},
-        overlay::{self, check_peer, wireguard_node},
+        model::{EndpointRecord, NetworkRecord, PeerRecord, Prefix, Subnet, Vtep},
         tables::OVERLAY_PEERS,
     },
-    dataplane::Dataplane,
 };
 
-pub(super) fn interest() -> TableInterest {
+/// Returns the table of the peer records.
+pub fn interest() -> TableInterest {
     TableInterest {
         table: OVERLAY_PEERS.name(),
         object: ObjectType::Endpoint,
     }
 }
 
-pub(super) fn check_subnets(record: &NetworkRecord) -> Result<(), DriverError> {
+/// Rejects a network whose subnets cannot have a tunnel.
+pub fn check_subnets(record: &NetworkRecord) -> Result<(), DriverError> {
     for subnet in &record.subnets {
         check_subnet(subnet)?;
         if subnet.vni.is_none() {
@@ -35,12 +34,17 @@ pub(super) fn check_subnets(record: &NetworkRecord) -> Result<(), DriverError> {
 }
 
 /// Returns the addresses of an endpoint: at least one, each in a subnet of the network.
-pub(super) fn addresses_of(
-    overlay: &overlay::OverlayState,
+pub fn addresses_of(
+    network: &NetworkRecord,
     endpoint: &EndpointRecord,
 ) -> Result<Vec<Prefix>, DriverError> {
     let addresses: Vec<Prefix> = endpoint.addresses().collect();
-    let in_subnet = |prefix: &Prefix| overlay.subnet_of(prefix.0.addr()).is_some();
+    let in_subnet = |prefix: &Prefix| {
+        network
+            .subnets
+            .iter()
+            .any(|subnet| subnet.prefix.0.contains(&prefix.0.addr()))
+    };
     match !addresses.is_empty() && addresses.iter().all(in_subnet) {
         true => Ok(addresses),
         false => Err(DriverError::Address {
@@ -51,8 +55,8 @@ pub(super) fn addresses_of(
 }
 
 /// Returns the result of a join: interface, routes and the peer record.
-pub(super) fn joined(
-    dataplane: &dyn Dataplane,
+pub fn joined(
+    link: Option<String>,
     vtep: Vtep,
     network: &NetworkRecord,
     endpoint: &EndpointRecord,
@@ -86,43 +90,25 @@ pub(super) fn joined(
     let entries = entries
         .iter()
         .map(|peer| OVERLAY_PEERS.entry(&endpoint.id, peer));
-    let interface = InterfaceName {
-        source: dataplane.link_name(endpoint.network, endpoint.id),
+    let interface = link.map(|source| InterfaceName {
+        source,
         prefix: "eth".to_owned(),
-    };
+    });
     Joined {
-        interface: dataplane.has_links().then_some(interface),
+        interface,
         routes: routes.collect(),
         entries: entries.collect(),
         gateways,
     }
 }
 
-/// Applies a peer record. An invalid record removes the peer and does not affect other records.
-pub(super) fn handle_event(state: &mut OverlayNetworkState, event: &TableEvent) {
-    let Ok(endpoint) = OVERLAY_PEERS.read_key(event.owner, &event.key) else {
-        state.refused += 1;
-        tracing::warn!(network = %state.name, owner = %event.owner, "peer record without a valid endpoint id, ignored");
-        return;
-    };
-    let peer = event.value.as_ref().and_then(|value| {
-        let peer = read_peer(event.owner, value);
-        if let Err(reason) = &peer {
-            state.refused += 1;
-            tracing::warn!(network = %state.name, owner = %event.owner, %endpoint, %reason, "invalid peer record, ignored");
-        }
-        peer.ok()
-    });
-    state.overlay.handle_peer(endpoint, peer);
-}
-
-fn read_peer(owner: NodeId, value: &Value) -> Result<PeerRecord, String> {
-    let peer = OVERLAY_PEERS
-        .read_record(value)
-        .map_err(|malformed| malformed.to_string())?;
-    check_peer(&peer).map_err(|unusable| unusable.to_string())?;
-    if wireguard_node(peer.vtep).is_some_and(|node| node != owner) {
-        return Err(format!("{} is the address of another node", peer.vtep.0));
+/// Returns the error of a join in an encrypted network.
+pub fn cannot_encrypt(network: &NetworkRecord, reason: &str) -> DriverError {
+    DriverError::Refused {
+        driver: network.driver.to_string(),
+        reason: format!(
+            "network {} is encrypted, and this node cannot encrypt: {reason}",
+            network.name
+        ),
     }
-    Ok(peer)
 }

@@ -4,6 +4,8 @@
 //! not know the name either, this result is cached for [`NOT_FOUND_FOR`], so that repeated requests do not overload the
 //! source.
 
+mod listed;
+
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
@@ -14,11 +16,9 @@ use std::{
 use futures_util::future::BoxFuture;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-use super::{Agreed, Allocation, Capability, Driver, IpamDriver, NetworkAllocator, Null, Overlay};
-use crate::{
-    core::model::{Instant, LimitError, Name, driver_name},
-    plugin,
-};
+pub use self::listed::{PluginHealth, PluginListed, PluginOrigin};
+use super::{Agreed, Allocation, Capability, Driver, IpamDriver, NetworkAllocator, Null};
+use crate::core::model::{Instant, LimitError, Name, driver_name};
 
 /// How long an unsuccessful lookup is cached. Short, so that a newly installed plugin is found quickly.
 pub const NOT_FOUND_FOR: Duration = Duration::from_secs(2);
@@ -131,7 +131,7 @@ pub trait DriverSource: Send + Sync {
     }
 
     /// Returns all plugins of this host, including unused ones.
-    fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::PluginListed>, SourceError>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<PluginListed>, SourceError>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
@@ -193,8 +193,8 @@ impl Registry {
         Self::default()
     }
 
-    /// Creates a registry with the built-in drivers.
-    pub fn built_in(overlay: Arc<Overlay>) -> Self {
+    /// Creates a registry with the built-in drivers: this one as `overlay`, and `null`.
+    pub fn built_in(overlay: Arc<impl Driver + 'static>) -> Self {
         let registry = Self::new();
         let nothing = Agreed(Allocation::default());
         registry
@@ -326,7 +326,7 @@ impl Registry {
     }
 
     /// Returns all plugins of the source.
-    pub async fn plugins(&self) -> Result<Vec<plugin::PluginListed>, SourceError> {
+    pub async fn plugins(&self) -> Result<Vec<PluginListed>, SourceError> {
         match &self.source {
             Some(source) => source.list().await,
             None => Ok(Vec::new()),

@@ -224,10 +224,9 @@ impl DriverSource for Source {
 }
 
 fn plugin() -> Arc<dyn Driver> {
-    let vtep = crate::core::model::Vtep("192.0.2.1".parse().unwrap());
-    let underlay = crate::core::overlay::Underlay::assumed(vtep);
-    let memory = Arc::new(crate::dataplane::Memory::default());
-    Arc::new(Overlay::new(underlay, memory))
+    Arc::new(crate::overlay::OverlayWithoutKernel::new(IpAddr::from([
+        192, 0, 2, 1,
+    ])))
 }
 
 fn name(text: &str) -> Name {

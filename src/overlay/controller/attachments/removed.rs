@@ -3,12 +3,14 @@
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
 use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointId, NetworkId, NetworkRecord},
-    services::hosts,
     tables::NETWORKS,
 };
 use weft_driver::RegistryError;
+use weft_rules::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    services::hosts,
+};
 use weft_store::{NetworkIntent, Store};
 use weft_transport::Stopped;
 

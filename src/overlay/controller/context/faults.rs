@@ -13,7 +13,7 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_agent::Agent;
 pub use weft_agent::faults::Faults;
 pub(crate) use weft_agent::faults::{FaultInputs, FaultReporter, log_fault};
-use weft_core::diagnosis::fault::NodeFault;
+use weft_rules::diagnosis::fault::NodeFault;
 
 use crate::ControllerError;
 
@@ -91,10 +91,8 @@ pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::{
-        diagnosis::fault::{FaultCode, FaultSubject},
-        node::NodeStats,
-    };
+    use weft_core::node::NodeStats;
+    use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 
     use super::*;
 

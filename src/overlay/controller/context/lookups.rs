@@ -8,10 +8,10 @@ use std::{
 use weft_agent::members::capabilities;
 use weft_core::{
     model::{EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId},
-    overlay::is_encrypted,
     tables::{ENDPOINTS, NETWORKS, Row},
 };
 use weft_driver::Joined;
+use weft_rules::overlay::is_encrypted;
 use weft_store::StoredEndpoint;
 
 use super::OVERLAY;

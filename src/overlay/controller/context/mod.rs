@@ -30,12 +30,12 @@ pub(crate) use weft_agent::VERSION;
 use weft_agent::{Agent, Defects};
 use weft_core::{
     allocator::{Action, ActionResult, AllocatorError},
-    diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
     wire::founding::Founding,
 };
 use weft_dataplane::{Dataplane, defects};
 use weft_raft::{ProposeError, Raft};
+use weft_rules::diagnosis::fault::NodeFault;
 use weft_transport::{
     Handle,
     clock::{self, Clock},

@@ -14,9 +14,9 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_agent::tables::EntryLocks;
 use weft_core::{
     allocator::LeaseClient,
-    diagnosis::fault::{FaultCode, FaultSubject},
     model::{NetworkId, Prefix},
 };
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 
 use super::faults::{FaultInputs, FaultSource, FoundFaults};
 

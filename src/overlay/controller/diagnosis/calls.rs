@@ -11,11 +11,13 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_agent::members::capabilities::is_light;
 use weft_core::{
-    diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
     membership::MemberStatus,
     model::{EndpointId, EndpointRecord, Name, NetworkId, NodeId, Port},
-    overlay::ProbeDepth,
     wire::codec,
+};
+use weft_rules::{
+    diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
+    overlay::ProbeDepth,
 };
 use weft_transport::{
     Handle,

@@ -1,7 +1,7 @@
 //! Decodes the messages of a diagnosis without processing them, for fuzz tests.
 
 use serde::{Serialize, de::DeserializeOwned};
-use weft_core::{
+use weft_rules::{
     diagnosis::{
         evidence::PlaceReport,
         replicas::{EntryHashes, ReplicaSummary},

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::{
+use weft_core::model::NetworkId;
+use weft_rules::{
     diagnosis::cluster::SilentMember,
-    model::NetworkId,
     policy::{NetworkDenials, NetworkPolicy},
 };
 

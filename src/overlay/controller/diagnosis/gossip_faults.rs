@@ -2,12 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject},
-    model::Name,
-};
+use weft_core::model::Name;
 use weft_dns::SandboxDns;
 use weft_driver::{DataplaneHealth, Registry};
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 use weft_transport::{Handle, streams::Tls};
 
 use super::{DaemonListeners, membership};

@@ -3,12 +3,8 @@
 use std::net::SocketAddr;
 
 use weft_agent::faults::members::BorrowedNodeNames;
-use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
-    membership::MemberStatus,
-    model::NodeId,
-    paths::PathPlan,
-};
+use weft_core::{membership::MemberStatus, model::NodeId, paths::PathPlan};
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 
 use crate::NamedMember;
 
@@ -92,7 +88,7 @@ pub(super) fn away(members: &[NamedMember]) -> Option<NodeFault> {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::diagnosis::Severity;
+    use weft_rules::diagnosis::Severity;
 
     use super::*;
 

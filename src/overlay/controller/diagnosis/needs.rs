@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::timeout;
-use weft_core::{
-    diagnosis::{Check, Finding, absence},
-    model::Name,
-};
+use weft_core::model::Name;
+use weft_rules::diagnosis::{Check, Finding, absence};
 
 use super::{calls::AskedMembers, node::NodeDoctor};
 use crate::{BlockUsage, ControllerError, StatusView, SubnetUsage, ipam::NetworkIpam};

@@ -9,7 +9,10 @@ use std::{
 
 use futures_util::future::{OptionFuture, join_all};
 use serde::{Deserialize, Serialize};
-use weft_core::{
+use weft_core::model::{Name, NodeId};
+use weft_dataplane::Missing;
+use weft_raft::Raft;
+use weft_rules::{
     diagnosis::{
         Check, Diagnosis, Finding, Severity,
         absence::{self, AbsentMember},
@@ -17,11 +20,8 @@ use weft_core::{
         failures::{self, ProbeFailure},
         quote,
     },
-    model::{Name, NodeId},
     overlay::{ProbeDepth, TunnelResult},
 };
-use weft_dataplane::Missing;
-use weft_raft::Raft;
 use weft_transport::{Handle, clock, streams::Tls};
 
 use super::{

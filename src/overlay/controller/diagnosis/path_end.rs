@@ -12,7 +12,10 @@ use tokio::{
     net::TcpSocket,
     time::{Instant, sleep, timeout},
 };
-use weft_core::{
+use weft_core::model::{Family, NetworkRecord, Port, PortProtocol};
+use weft_dataplane::{Inspector, OpenSandbox, Pinger};
+use weft_dns as dns;
+use weft_rules::{
     diagnosis::{
         Check, Finding,
         evidence::Cause,
@@ -20,11 +23,8 @@ use weft_core::{
         packets::PacketHook,
         trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
     },
-    model::{Family, NetworkRecord, Port, PortProtocol},
     overlay::{ComparedItem, ProbeDepth, StateItemKind, TunnelSettings, is_encrypted},
 };
-use weft_dataplane::{Inspector, OpenSandbox, Pinger};
-use weft_dns as dns;
 
 use super::{
     firewall::{self, FirewallError},

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
 
 use futures_util::future::join_all;
 use tokio::{net::TcpStream, time::timeout};
-use weft_core::{
+use weft_core::{model::NodeId, paths::TunnelPlan};
+use weft_rules::{
     diagnosis::{
         Check, Severity,
         absence::{AbsentMember, AddressAnswer},
@@ -12,9 +13,7 @@ use weft_core::{
         failures::ProbeFailure,
         host::UNREACHABLE,
     },
-    model::NodeId,
     overlay::TunnelResult,
-    paths::TunnelPlan,
 };
 use weft_transport::{
     Handle,

@@ -6,22 +6,24 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
-    diagnosis::trace::{
-        Directory, EndFacts, EndQuery, KnownContainer, SourceError, StepResult, Trace, TracePlan,
-        TraceStage, TraceStep, TracedPath,
-    },
     model::{Name, NodeId, Port, PortProtocol},
     paths::PathKind,
-    services::{
-        claims::ServiceClaim,
-        names::{AliasKind, EndpointNameIndex},
-        reservations::is_reservation,
-    },
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
     watch::EntryScope,
 };
 use weft_dns::SandboxDns;
 use weft_driver::Registry;
+use weft_rules::{
+    diagnosis::trace::{
+        Directory, EndFacts, EndQuery, KnownContainer, SourceError, StepResult, Trace, TracePlan,
+        TraceStage, TraceStep, TracedPath,
+    },
+    services::{
+        claims::ServiceClaim,
+        names::{AliasKind, EndpointNameIndex},
+        reservations::is_reservation,
+    },
+};
 use weft_transport::Handle;
 
 use super::{

@@ -7,13 +7,10 @@ use std::{
 };
 
 use tokio::{task::spawn_blocking, time::sleep};
-use weft_core::{
-    diagnosis::{
-        cluster::SilentMember,
-        replicas::{self, Difference, EntryHashes, ReplicaSummary, TableId, Verification},
-    },
-    model::NetworkId,
-    netdb::SyncState,
+use weft_core::{model::NetworkId, netdb::SyncState};
+use weft_rules::diagnosis::{
+    cluster::SilentMember,
+    replicas::{self, Difference, EntryHashes, ReplicaSummary, TableId, Verification},
 };
 use weft_transport::Handle;
 

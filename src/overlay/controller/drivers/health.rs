@@ -4,14 +4,14 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use futures_util::future::join_all;
 use weft_core::{
-    diagnosis::{
-        Severity,
-        fault::{FaultCode, FaultSubject, NodeFault},
-    },
     model::{Name, NetworkRecord, driver_name},
     tables::{ENDPOINTS, NETWORKS},
 };
 use weft_driver::{RegistryError, Scope};
+use weft_rules::diagnosis::{
+    Severity,
+    fault::{FaultCode, FaultSubject, NodeFault},
+};
 use weft_transport::Stopped;
 
 use crate::{ControllerError, DriverReports, context::setup_state::SetupState, ipam::NetworkIpam};

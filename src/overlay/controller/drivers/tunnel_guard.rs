@@ -3,13 +3,12 @@
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
-use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject},
-    model::NetworkRecord,
-    overlay::TunnelSettings,
-    tables::NETWORKS,
-};
+use weft_core::{model::NetworkRecord, tables::NETWORKS};
 use weft_dataplane::{Dataplane, TunnelGuard};
+use weft_rules::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    overlay::TunnelSettings,
+};
 use weft_transport::{RowEvent, Stopped};
 
 use super::DriverReports;

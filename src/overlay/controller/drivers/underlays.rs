@@ -7,10 +7,10 @@ use tokio::sync::watch;
 use weft_agent::tables::pending_removals::FIRST_RETRY;
 use weft_core::{
     model::{NetworkId, NodeId},
-    overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret},
     tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
 };
-use weft_driver::{Encryption, Overlay};
+use weft_drivers::{Encryption, Overlay};
+use weft_rules::overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret};
 use weft_transport::{PutError, RowEvent, Stopped, clock};
 
 use super::DriverReports;

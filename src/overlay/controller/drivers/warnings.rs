@@ -4,13 +4,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
-    model::{Name, NetworkId, NodeId},
-    overlay::{Tunnel, TunnelFault, TunnelSettings},
-};
+use weft_core::model::{Name, NetworkId, NodeId};
 use weft_dataplane::WIREGUARD_INTERFACE;
 use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
+use weft_rules::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    overlay::{Tunnel, TunnelFault, TunnelSettings},
+};
 use weft_transport::{Stopped, clock::next_tick};
 
 use crate::{

@@ -9,18 +9,20 @@ use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
-    diagnosis::{
-        fault::{FaultCode, FaultSubject, NodeFault},
-        quote,
-    },
     keys::{self, KEYS},
     model::{
         ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
         printable,
     },
-    services::labels,
 };
 use weft_driver::bridge_options;
+use weft_rules::{
+    diagnosis::{
+        fault::{FaultCode, FaultSubject, NodeFault},
+        quote,
+    },
+    services::labels,
+};
 
 use super::properties::UpdateEndpoint;
 use crate::{

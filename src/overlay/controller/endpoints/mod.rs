@@ -21,12 +21,12 @@ use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 use weft_core::{
     allocator::LeaseClient,
     model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
-    services::hosts,
     tables::describes_endpoints,
 };
 use weft_dataplane::DnsServers;
 use weft_dns::SandboxDns;
 use weft_driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope};
+use weft_rules::services::hosts;
 use weft_store::StoredEndpoint;
 use weft_transport::Handle;
 

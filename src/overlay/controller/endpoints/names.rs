@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use weft_core::{
     model::{DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId},
-    services::labels::SERVICE,
     tables::{CONTAINER_LABELS, DNS_NAMES, NAMES},
 };
+use weft_rules::services::labels::SERVICE;
 use weft_store::StoredEndpoint;
 
 use crate::{ControllerError, Endpoints, endpoints::properties};

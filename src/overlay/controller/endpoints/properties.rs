@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use weft_core::{
     keys::{self, CONTAINER_PORTS},
     model::{ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord},
-    services::labels,
     tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
 };
+use weft_rules::services::labels;
 use weft_store::{EndpointIndex, StoredEndpoint};
 use weft_transport::clock;
 

@@ -6,12 +6,10 @@ use std::{
 };
 
 use tokio::time::sleep;
-use weft_core::{
-    model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
-    services::hosts::is_host,
-};
+use weft_core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord};
 use weft_dataplane::{Dataplane, DataplaneError, DnsServers, OpenSandbox, SandboxAttachment};
 use weft_driver::{Driver, DriverError, Joined, SandboxPlace};
+use weft_rules::services::hosts::is_host;
 use weft_transport::Stopped;
 
 use super::sandboxes::{is_sandbox_gone, remember_sandbox};

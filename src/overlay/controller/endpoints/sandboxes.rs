@@ -18,10 +18,10 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
     model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     netdb::SyncState,
-    overlay::LinkId,
 };
 use weft_dataplane::{Dataplane, DnsServers};
 use weft_dns::SandboxedPlace;
+use weft_rules::overlay::LinkId;
 use weft_store::{StoredEndpoint, StoredSandbox};
 use weft_transport::{Backoff, RetryLog};
 

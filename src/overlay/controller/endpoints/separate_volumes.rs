@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
 use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     keys::{REPLICAS, STATEFUL},
     model::{NetworkRecord, printable},
     tables::{CONTAINER_LABELS, ENDPOINTS},
 };
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_transport::Handle;
 
 use crate::{

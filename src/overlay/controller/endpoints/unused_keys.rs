@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt;
 use serde::Deserialize;
 use weft_core::{
+    keys::{self, KeyError, KeyPlace},
+    model::{ContainerLabels, NetworkId, NetworkRecord, printable},
+    tables::CONTAINER_LABELS,
+};
+use weft_rules::{
     diagnosis::{
         fault::{FaultCode, FaultSubject, NodeFault},
         label, quote,
     },
-    keys::{self, KeyError, KeyPlace},
-    model::{ContainerLabels, NetworkId, NetworkRecord, printable},
     policy::{AllowList, NetworkPolicy},
-    tables::CONTAINER_LABELS,
 };
 use weft_store::{EndpointIndex, StoredEndpoint};
 

@@ -16,11 +16,9 @@ use futures_util::{
     future::{BoxFuture, ready},
 };
 use tokio::sync::watch;
-use weft_core::{
-    model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
-    overlay::ComparedItem,
-};
+use weft_core::model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord};
 use weft_driver::Options;
+use weft_rules::overlay::ComparedItem;
 use weft_store::StoredEndpoint;
 
 use crate::{ControllerError, UpdateNetwork};

@@ -17,8 +17,8 @@ use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     time::sleep,
 };
-use weft_core::overlay::{ComparedItem, StateItemKind};
 use weft_dataplane::NamespaceFeature;
+use weft_rules::overlay::{ComparedItem, StateItemKind};
 use weft_transport::WatcherEvent;
 
 use super::entries::{EntryKnowledge, NetworkEntries};

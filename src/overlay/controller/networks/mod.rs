@@ -15,16 +15,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{Notify, watch};
 use weft_core::{
     allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
-    diagnosis::fault::NodeFault,
     ipam::check_range,
     model::{Name, NetworkId, NetworkRecord, Prefix, is_internal},
     netdb::SyncState,
-    overlay::is_encrypted,
-    services::hosts,
     tables::ENDPOINTS,
 };
 use weft_driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
 use weft_raft::Raft;
+use weft_rules::{diagnosis::fault::NodeFault, overlay::is_encrypted, services::hosts};
 use weft_transport::Handle;
 
 use super::{

@@ -15,13 +15,13 @@ use ipnet::{IpNet, Ipv4Net};
 use tokio::{sync::Notify, time::sleep};
 use weft_core::{
     allocator::AVOIDED_PREFIXES_MAX,
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     ipam::AddressSpace,
     model::{NetworkId, NetworkRecord, NodeId, Prefix},
     tables::{HOST_ADDRESSES, ROUTES, Table, TableRecord},
 };
 use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
 use weft_dns::has_guests;
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_transport::{PutError, Stopped, clock::next_tick};
 
 use crate::{Networks, context::host_guard::HostGuard};

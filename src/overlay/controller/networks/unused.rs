@@ -8,9 +8,11 @@ use weft_core::{
     allocator::AllocatorError,
     keys,
     model::{NetworkId, NetworkRecord, Prefix},
+    tables::{SERVICES, is_reserved},
+};
+use weft_rules::{
     policy::{self, NetworkPolicy},
     services::reservations::is_reservation,
-    tables::{SERVICES, is_reserved},
 };
 use weft_transport::MemberView;
 

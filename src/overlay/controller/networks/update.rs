@@ -8,9 +8,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use weft_core::{
     allocator::{Action, AllocatorError},
     model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
-    overlay::is_encrypted,
 };
 use weft_driver::{DataplaneHealth, DriverError, Options};
+use weft_rules::overlay::is_encrypted;
 use weft_transport::MemberView;
 
 use super::Networks;

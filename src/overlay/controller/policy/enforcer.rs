@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use weft_core::{
     model::{EndpointId, Name, NetworkId, NetworkRecord},
-    policy::{DenialCounts, NetworkDenials},
     tables::CAPABILITIES,
 };
+use weft_rules::policy::{DenialCounts, NetworkDenials};
 use weft_transport::{Handle, Stopped};
 
 use super::{Policies, rules::PolicyRules};

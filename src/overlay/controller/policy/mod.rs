@@ -17,11 +17,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, task::JoinSet};
 use weft_core::{
     model::{NetworkId, NetworkRecord},
-    policy::{self, NetworkDenials, NetworkPolicy, PolicyListing, PolicyMode, PolicySnapshot},
     tables::{CAPABILITIES, CONTAINER_LABELS, SERVICES},
     watch::EntryScope,
 };
 use weft_dataplane::Dataplane;
+use weft_rules::policy::{
+    self, NetworkDenials, NetworkPolicy, PolicyListing, PolicyMode, PolicySnapshot,
+};
 use weft_store::Store;
 use weft_transport::Handle;
 

@@ -12,11 +12,9 @@ use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep_until},
 };
-use weft_core::{
-    model::{EndpointId, EndpointRecord, NetworkId},
-    policy::{NetworkPolicy, PolicyMode},
-};
+use weft_core::model::{EndpointId, EndpointRecord, NetworkId};
 use weft_dataplane::{OpenSandbox, PortChanges, SandboxInterface, SandboxInterfaces, UplinkFilter};
+use weft_rules::policy::{NetworkPolicy, PolicyMode};
 use weft_store::{Store, StoredSandbox};
 
 use super::rules::COMPARE_EVERY;

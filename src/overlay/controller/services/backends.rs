@@ -3,15 +3,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use weft_agent::readiness::not_synced;
 use weft_core::{
     model::{Name, NetworkRecord, NodeId, ServiceRecord},
-    services::{Backend, reservations::is_reservation},
     tables::SERVICES,
 };
+use weft_rules::services::{Backend, reservations::is_reservation};
 
 use super::{Service, ServiceBackend, Services, node_name};
-use weft_agent::readiness::not_synced;
-
 use crate::ControllerError;
 
 /// How long a request waits for the balancer. At a start, that waits up to 5 s for the services, and then 5 s for the endpoints.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::{
     model::{ContainerLabels, EndpointId},
-    services::{choice::BackendDistance, discovery::LabelledEndpoint, labels},
     tables::{CONTAINER_LABELS, ENDPOINTS, READINESS, Row},
 };
+use weft_rules::services::{choice::BackendDistance, discovery::LabelledEndpoint, labels};
 
 use super::{Services, node_name};
 use crate::ControllerError;

@@ -4,11 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
-use weft_core::{
-    model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord},
-    services::{hosts::HOSTS_OPTION, reservations::is_reservation},
-};
+use weft_core::model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord};
 use weft_raft::ProposeError;
+use weft_rules::services::{hosts::HOSTS_OPTION, reservations::is_reservation};
 use weft_transport::MemberView;
 
 use super::{Services, hosts::HostReport, published::guard::PortAnswer};

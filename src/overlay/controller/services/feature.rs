@@ -3,14 +3,16 @@
 use futures_util::{FutureExt, future::BoxFuture};
 use weft_core::{
     model::{Labels, Name, NetworkId, NetworkRecord, Port, PortProtocol},
+    tables::SERVICES,
+};
+use weft_driver::{DriverError, Options};
+use weft_rules::{
     overlay::{ComparedItem, TunnelSettings},
     services::{
         hosts::{self, HOSTS_OPTION},
         labels::LABELS_OPTION,
     },
-    tables::SERVICES,
 };
-use weft_driver::{DriverError, Options};
 
 use super::Services;
 use crate::{

@@ -28,8 +28,6 @@ use weft_core::{
         Name, NetworkId, NetworkRecord, NodeId, Port, PortError, PortProtocol, ServiceRecord,
         ServiceSpec,
     },
-    overlay::{ComparedItem, TunnelSettings},
-    services::{lower_case, ports::PortPolicy, reservations::is_reservation},
     tables::SERVICES,
     watch::EntryScope,
 };
@@ -37,6 +35,10 @@ use weft_dataplane::{Dataplane, KernelBalancer, OpenSandbox};
 use weft_dns::InstalledRoutes;
 use weft_ports::ProcessPlace;
 use weft_raft::Raft;
+use weft_rules::{
+    overlay::{ComparedItem, TunnelSettings},
+    services::{lower_case, ports::PortPolicy, reservations::is_reservation},
+};
 use weft_transport::Handle;
 
 pub(crate) use self::published::guard::PortAnswer;

@@ -1,7 +1,7 @@
 //! The faults of different features in the status of a node.
 
 use tempfile::tempdir;
-use weft_core::diagnosis::fault::{FaultCode, FaultSubject};
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 
 use super::cluster::{Spy, TestCluster};
 use crate::Faults;

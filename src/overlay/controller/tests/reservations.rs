@@ -5,16 +5,12 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use serde_json::json;
 use tempfile::{TempDir, tempdir};
 use tokio::time;
-use weft_core::{
-    keys::SERVICE,
-    model::Prefix,
-    services::{
-        claims::KEPT_FOR,
-        reservations::{RESERVED_FOR, is_reservation},
-    },
-    tables::SERVICES,
-};
+use weft_core::{keys::SERVICE, model::Prefix, tables::SERVICES};
 use weft_driver::{Agreed, Origin};
+use weft_rules::services::{
+    claims::KEPT_FOR,
+    reservations::{RESERVED_FOR, is_reservation},
+};
 
 use super::cluster::{Node, Spy, TestCluster, name};
 use crate::{CreateNetwork, SubnetRequest, UpdateEndpoint};

@@ -35,6 +35,7 @@ use tokio::{
     task::JoinSet,
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_rules::overlay::{DataplaneState, Link, LinkId, Underlay};
 
 use self::{
     host::{host_limits, host_rules, kernel_features},
@@ -63,10 +64,7 @@ use super::{
     Dataplane, DataplaneError, NamespaceFeature, NamespaceFeatures, Placement, ProbePath,
     SandboxAttachment, SandboxId, Step,
 };
-use crate::core::{
-    model::{EndpointId, NetworkId, Vtep},
-    overlay::{DataplaneState, Link, LinkId, Underlay},
-};
+use crate::core::model::{EndpointId, NetworkId, Vtep};
 
 pub use dns::dns_proxy::{DnsProxy, InheritedProxy, QueryFlow};
 pub use dns::dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use weft_core::model::{
     EndpointId, EndpointRecord, Name as EndpointName, NetworkId, NetworkRecord, Prefix, Subnet,
 };
-use weft_core::services::names::AliasKind;
+use weft_rules::services::names::AliasKind;
 
 use super::*;
 use crate::table::Aliases;

@@ -24,11 +24,9 @@ use tokio::{
     task::{JoinSet, LocalSet},
     time::{sleep, timeout},
 };
-use weft_core::{
-    model::{Name, Port, PortProtocol},
-    services::choice::BackendChoice,
-};
+use weft_core::model::{Name, Port, PortProtocol};
 use weft_privileges::CapabilitySet;
+use weft_rules::services::choice::BackendChoice;
 
 use self::{
     capacity::Capacity,

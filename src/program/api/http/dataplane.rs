@@ -4,11 +4,9 @@ use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_controller::Controller;
-use weft_core::{
-    model::{Name, NetworkId, NetworkRecord},
-    overlay::{ComparedItem, StateItemKind},
-};
+use weft_core::model::{Name, NetworkId, NetworkRecord};
 use weft_driver::{DataplaneView, Reconciled};
+use weft_rules::overlay::{ComparedItem, StateItemKind};
 
 use super::{error::Failure, extract::PathParams, route_table::Routes};
 

@@ -3,7 +3,8 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::{diagnosis::trace::SourceError, model::Port};
+use weft_core::model::Port;
+use weft_rules::diagnosis::trace::SourceError;
 
 use super::{
     cluster_events,
@@ -13,7 +14,7 @@ use super::{
     routes::{Api, JsonResult},
 };
 pub use weft_controller::{ChangeSpread, PolicyTrace};
-pub use weft_core::diagnosis::{
+pub use weft_rules::diagnosis::{
     Check, Diagnosis, Finding, Severity,
     cluster::ClusterStatus,
     replicas::Verification,

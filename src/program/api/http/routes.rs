@@ -12,10 +12,8 @@ use axum::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use weft_controller::{Controller, ControllerError, EndpointView};
-use weft_core::{
-    model::{LimitError, driver_name},
-    services::hosts::HOSTS_OPTION,
-};
+use weft_core::model::{LimitError, driver_name};
+use weft_rules::services::hosts::HOSTS_OPTION;
 use weft_transport::streams::Tls;
 
 use super::{

@@ -4,7 +4,8 @@ use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde_json::Value;
 use weft_controller::BEFORE_LABEL_ERROR;
-use weft_core::{model::printable, overlay::ENCRYPTED_OPTION};
+use weft_core::model::printable;
+use weft_rules::overlay::ENCRYPTED_OPTION;
 
 const REMOVED: &str = "removed";
 /// The options of the overlay driver. Their values are not redacted.

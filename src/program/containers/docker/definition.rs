@@ -10,6 +10,8 @@ use weft_controller::{PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
     keys,
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
+};
+use weft_rules::{
     overlay::{ENCRYPTED_OPTION, is_encrypted},
     policy::{ALLOW, AllowList, MODE_OPTION, NetworkPolicy, Permission, differing_option},
 };

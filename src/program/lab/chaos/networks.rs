@@ -11,15 +11,13 @@ use weft_api::{
         types::{Code, CreateNetwork, CreateSubnet, Network, UpdateNetwork},
     },
 };
-use weft_core::{
-    model::{Name, Prefix},
-    policy::MODE_OPTION,
-};
+use weft_core::model::{Name, Prefix};
+use weft_rules::policy::MODE_OPTION;
 
 use super::subscriber::DRIVER;
-use crate::{
-    cluster::NodeSlot,
-    cluster::recovery::{RECOVERED_WITHIN, until},
+use crate::cluster::{
+    NodeSlot,
+    recovery::{RECOVERED_WITHIN, until},
 };
 
 /// The option with the number of the request that created a network; not a number if the history does not cover it.

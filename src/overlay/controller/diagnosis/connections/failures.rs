@@ -1,11 +1,8 @@
 //! Repeats the failed probes within networks, and finds their causes.
 
 use futures_util::future::join_all;
-use weft_core::{
-    diagnosis::{Severity, failures::ProbeFailure},
-    keys::PROBE,
-    model::EndpointId,
-};
+use weft_core::{keys::PROBE, model::EndpointId};
+use weft_rules::diagnosis::{Severity, failures::ProbeFailure};
 
 use super::{ConnectionChecks, FirstAttempts};
 use crate::diagnosis::{

@@ -14,13 +14,15 @@ use std::{
 use futures_util::future::join_all;
 use rand::{RngExt, seq::SliceRandom};
 use weft_core::{
-    diagnosis::{Check, Diagnosis, failures::sample_pairs},
     model::{EndpointId, EndpointRecord, NetworkRecord, NodeId, PortProtocol},
-    policy::PolicySnapshot,
-    services::{hosts::is_host, names::DOMAIN},
     tables::{ENDPOINTS, HOSTS},
 };
 use weft_dns::SandboxDns;
+use weft_rules::{
+    diagnosis::{Check, Diagnosis, failures::sample_pairs},
+    policy::PolicySnapshot,
+    services::{hosts::is_host, names::DOMAIN},
+};
 use weft_transport::{Handle, clock::entropy};
 
 use self::unprobed::Unprobed;

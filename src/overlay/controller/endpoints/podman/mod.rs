@@ -21,12 +21,14 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     keys::{SERVICE, TRAEFIK_NAME},
     model::{DnsName, EndpointId, EndpointRecord, NetworkId, NetworkRecord, printable},
+    tables::{CONTAINER_LABELS, POLICY},
+};
+use weft_rules::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     policy::NetworkPolicy,
     services::labels,
-    tables::{CONTAINER_LABELS, POLICY},
 };
 use weft_store::{Store, StoreError, StoredEndpoint};
 use weft_transport::{RetryLog, Stopped};

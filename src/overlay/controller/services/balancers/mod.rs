@@ -16,17 +16,19 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{LabelsRecord, Name, NetworkId, NodeId, ServiceRecord},
+    tables::{LABELS, NETWORKS, SERVICES},
+};
+use weft_dataplane::Dataplane;
+use weft_rules::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     overlay::ComparedItem,
     services::{
         Balancer,
         choice::{NodeLocality, NodeZones},
         reservations::is_reservation,
     },
-    tables::{LABELS, NETWORKS, SERVICES},
 };
-use weft_dataplane::Dataplane;
 use weft_transport::{RowEvent, Stopped};
 
 use self::{

@@ -7,12 +7,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weft_core::{
+use weft_core::model::{EndpointId, Name, NetworkRecord, NodeId, PortProtocol, Subnet};
+use weft_dataplane::{DivertedReplies, OpenSandbox, ReplyRoutes, SandboxAttachment};
+use weft_rules::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
-    model::{EndpointId, Name, NetworkRecord, NodeId, PortProtocol, Subnet},
     services::Balancer,
 };
-use weft_dataplane::{DivertedReplies, OpenSandbox, ReplyRoutes, SandboxAttachment};
 
 use crate::context::local_store::LocalStore;
 

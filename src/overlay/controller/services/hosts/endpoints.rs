@@ -4,11 +4,11 @@ use std::{net::IpAddr, path::Path};
 
 use weft_core::{
     model::{DnsName, EndpointId, HostRecord, Name, NetworkId, NetworkRecord},
-    services::hosts,
     tables::HOSTS,
 };
 use weft_dataplane::{HostRoute, Inspector, OpenSandbox};
 use weft_driver::SandboxPlace;
+use weft_rules::services::hosts;
 use weft_store::StoredEndpoint;
 
 use crate::{

@@ -20,21 +20,23 @@ use tokio::{
     time::{Instant, sleep},
 };
 use weft_core::{
-    diagnosis::{
-        fault::{FaultCode, FaultSubject, NodeFault},
-        list,
-    },
     model::{HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
-    overlay::{ComparedItem, StateItemKind},
-    services::{
-        hosts::{self, HOSTS_OPTION},
-        ports::PortPolicy,
-    },
     tables::{HOSTS, LABELS, NETWORKS, SERVICES},
 };
 use weft_dataplane::{DataplaneError, HostLink, HostRules, host_routes};
 use weft_dns::{GatewayDns, resolved};
 use weft_driver::DriverError;
+use weft_rules::{
+    diagnosis::{
+        fault::{FaultCode, FaultSubject, NodeFault},
+        list,
+    },
+    overlay::{ComparedItem, StateItemKind},
+    services::{
+        hosts::{self, HOSTS_OPTION},
+        ports::PortPolicy,
+    },
+};
 use weft_store::StoredEndpoint;
 use weft_transport::{RowEvent, Stopped};
 
@@ -44,8 +46,10 @@ use super::{
     balancers::Balancers,
     check_driver,
     define::retry_hint,
-    published::guard::{PortAnswer, PortGuard, PortRefusal},
-    published::{PREPARED_WITHIN, PublishedPorts},
+    published::{
+        PREPARED_WITHIN, PublishedPorts,
+        guard::{PortAnswer, PortGuard, PortRefusal},
+    },
 };
 use crate::{
     Context, ControllerError, Endpoints, MemberDirectory, ServiceError,

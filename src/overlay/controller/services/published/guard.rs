@@ -10,10 +10,8 @@ use std::{
 };
 
 use tokio::task::spawn_blocking;
-use weft_core::{
-    model::{NetworkRecord, Port},
-    services::ports::PortPolicy,
-};
+use weft_core::model::{NetworkRecord, Port};
+use weft_rules::services::ports::PortPolicy;
 
 use super::port_users;
 use crate::{ControllerError, context::local_store::LocalStore};

@@ -17,6 +17,7 @@ use rtnetlink::{
         },
     },
 };
+use weft_rules::overlay::{Link, LinkId};
 
 use super::{
     address, fdb,
@@ -28,10 +29,7 @@ use super::{
 };
 use crate::{
     DataplaneError,
-    core::{
-        model::{Mac, NetworkId, Prefix, Vni},
-        overlay::{Link, LinkId},
-    },
+    core::model::{Mac, NetworkId, Prefix, Vni},
     linux::overlay::{
         expected::{ExpectedObjects, LinkState},
         name::{self, LinkNames, alias},

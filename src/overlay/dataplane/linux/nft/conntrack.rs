@@ -7,15 +7,13 @@ use std::{
 };
 
 use nix::libc;
+use weft_rules::services::flows::Flow;
 
 use super::{
     Protocol, Table, Value,
     netlink::{self, Attributes, attribute},
 };
-use crate::core::{
-    model::{Family, PortProtocol},
-    services::flows::Flow,
-};
+use crate::core::model::{Family, PortProtocol};
 
 /// `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`, with their subsystem.
 const GET: u16 = 0x0101;

@@ -17,21 +17,16 @@ use rtnetlink::sys::{
     self, AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_NETFILTER,
 };
 use tokio::time::timeout;
+use weft_rules::diagnosis::packets::{
+    PacketEvent, PacketFilter, PacketHook, PacketStep, TracedPacket, TracedRule,
+};
 
 use super::{
     Address, Chain, Hook, Protocol, Rule, Set, Table, TableFamily, Transaction,
     netlink::{self, ReceivedMessage},
     operand, typed,
 };
-use crate::{
-    core::{
-        diagnosis::packets::{
-            PacketEvent, PacketFilter, PacketHook, PacketStep, TracedPacket, TracedRule,
-        },
-        model::PortProtocol,
-    },
-    linux::kernel::namespace,
-};
+use crate::{core::model::PortProtocol, linux::kernel::namespace};
 
 const NFTA_TRACE_TABLE: u16 = 1;
 const NFTA_TRACE_CHAIN: u16 = 2;

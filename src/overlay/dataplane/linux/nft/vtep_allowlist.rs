@@ -11,6 +11,7 @@ use std::{
 };
 
 use tokio::sync::{Mutex, Notify, watch};
+use weft_rules::overlay::VtepAllowlist;
 
 use super::{
     Table, TableFamily,
@@ -21,10 +22,7 @@ use super::{
 };
 use crate::{
     DataplaneError,
-    core::{
-        model::{NetworkId, Vni},
-        overlay::VtepAllowlist,
-    },
+    core::model::{NetworkId, Vni},
     linux::{kernel::netlink::refused, overlay::tunnel_guard::Tunnels},
 };
 

@@ -8,15 +8,14 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use weft_rules::overlay::VtepAllowlist;
+
 use super::{
     Address, Chain, Hook, InterfaceName, Operand, Protocol, Rule, Set, Table, Transaction, operand,
 };
 use crate::{
     WIREGUARD_INTERFACE,
-    core::{
-        model::{NetworkId, Vni, Vtep},
-        overlay::VtepAllowlist,
-    },
+    core::model::{NetworkId, Vni, Vtep},
 };
 
 /// The chains run shortly before the default priority of filter chains.

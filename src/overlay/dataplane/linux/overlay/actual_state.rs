@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use weft_rules::overlay::{DataplaneState, Link, LinkId};
+
 use super::{
     expected::{ExpectedObjects, LinkState, Object},
     name,
 };
 use crate::{
     DataplaneError,
-    core::{
-        model::Vni,
-        overlay::{DataplaneState, Link, LinkId},
-    },
+    core::model::Vni,
     linux::kernel::{address, link, netlink::Netlink},
 };
 

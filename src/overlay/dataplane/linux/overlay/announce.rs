@@ -19,16 +19,10 @@ use nix::{
         AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrStorage, sendto, socket,
     },
 };
+use weft_rules::overlay::{DataplaneState, Link, LinkId};
 
 use super::name;
-use crate::{
-    Step,
-    core::{
-        model::Mac,
-        overlay::{DataplaneState, Link, LinkId},
-    },
-    linux::kernel::namespace,
-};
+use crate::{Step, core::model::Mac, linux::kernel::namespace};
 
 pub(crate) const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 pub(crate) const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];

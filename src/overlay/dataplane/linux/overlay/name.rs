@@ -9,12 +9,10 @@ use std::{
 };
 
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_rules::overlay::{Link, LinkId};
 
 use crate::{
-    core::{
-        model::{EndpointId, NetworkId, Prefix, Vni},
-        overlay::{Link, LinkId},
-    },
+    core::model::{EndpointId, NetworkId, Prefix, Vni},
     link_name,
 };
 

@@ -13,10 +13,11 @@ use std::{
 
 use rtnetlink::packet_route::{RouteNetlinkMessage, link::LinkFlags};
 use tokio::{sync::Notify, task::JoinSet};
+use weft_rules::overlay::Underlay;
 
 use crate::{
     DataplaneError,
-    core::{model::Vtep, overlay::Underlay},
+    core::model::Vtep,
     linux::kernel::{address, link, neighbour, netlink::Netlink, notifications},
 };
 

@@ -12,6 +12,7 @@ use std::{
 };
 
 use tokio::{sync::Notify, task::JoinSet};
+use weft_rules::policy::{DeniedFlow, PolicyChange, PolicyElement};
 
 use self::rules::{FlowKey, PolicySets};
 use super::{
@@ -20,10 +21,7 @@ use super::{
     nft::{Address, Edit, InterfaceName, Table, TableFamily},
     services::settings::BalancerSettings,
 };
-use crate::core::{
-    model::{EndpointId, Mac},
-    policy::{DeniedFlow, PolicyChange, PolicyElement},
-};
+use crate::core::model::{EndpointId, Mac};
 
 pub use self::rules::PolicyLayout;
 

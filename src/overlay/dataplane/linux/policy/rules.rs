@@ -17,12 +17,11 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
+use weft_rules::policy::{DENIED_FLOWS_MAX, PolicyClass, PolicyElement};
+
 use super::reversed_udp;
 use crate::{
-    core::{
-        model::{EndpointId, Family, Mac, Prefix},
-        policy::{DENIED_FLOWS_MAX, PolicyClass, PolicyElement},
-    },
+    core::model::{EndpointId, Family, Mac, Prefix},
     linux::{
         OpenConnection,
         kernel::address::LINK_LOCAL,

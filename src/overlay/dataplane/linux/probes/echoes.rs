@@ -14,12 +14,12 @@ use std::{
 
 use nix::{libc, net::if_::if_nameindex};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use weft_rules::overlay::LinkId;
 
 use super::tunnel_probes::{self, ETHERTYPE};
 use crate::{
     core::{
         model::{Mac, NetworkId, Vni},
-        overlay::LinkId,
         stale::{Echo, EchoReply},
     },
     linux::{

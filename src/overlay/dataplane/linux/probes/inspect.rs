@@ -16,16 +16,16 @@ use rtnetlink::{
         route::{RouteAttribute, RouteMessage},
     },
 };
+use weft_rules::{
+    diagnosis::{
+        host::{LimitedTable, TableUsage, UnderlayFacts},
+        trace::InterfaceFacts,
+    },
+    overlay::Underlay,
+};
 
 use crate::{
-    core::{
-        diagnosis::{
-            host::{LimitedTable, TableUsage, UnderlayFacts},
-            trace::InterfaceFacts,
-        },
-        model::{Family, Mac, PortProtocol, Vtep},
-        overlay::Underlay,
-    },
+    core::model::{Family, Mac, PortProtocol, Vtep},
     linux::{
         OpenSandbox,
         dns::dns_redirect::ANSWER_MARK,

@@ -9,16 +9,14 @@ use rtnetlink::packet_route::{
     neighbour::NeighbourState,
     route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric},
 };
+use weft_rules::diagnosis::{
+    evidence::{ContainerInterface, NextHop, RouteFacts, SETTINGS},
+    packets::PacketFilter,
+};
 
 use super::inspect::{filtered_packets, route_request, tcp_counter};
 use crate::{
-    core::{
-        diagnosis::{
-            evidence::{ContainerInterface, NextHop, RouteFacts, SETTINGS},
-            packets::PacketFilter,
-        },
-        model::{Family, Mac},
-    },
+    core::model::{Family, Mac},
     linux::{
         Inspector, PacketTrace,
         host::host_routes,

@@ -19,13 +19,11 @@ use nix::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{net::UdpSocket, sync::mpsc};
+use weft_rules::overlay::{LinkId, ProbeMessage};
 
 use crate::{
     ProbePath,
-    core::{
-        model::{NetworkId, Vni},
-        overlay::{LinkId, ProbeMessage},
-    },
+    core::model::{NetworkId, Vni},
     linux::{kernel::namespace, overlay::name},
 };
 

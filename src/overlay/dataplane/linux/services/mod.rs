@@ -19,6 +19,7 @@ use std::{
 
 use rtnetlink::LinkUnspec;
 use tokio::{sync::Notify, task::JoinSet};
+use weft_rules::services::{BalancerChange, BalancerEntry, flows::FlowTargets};
 
 use self::{
     rules::{BridgeLink, FamilyMaps},
@@ -35,10 +36,7 @@ use super::{
         conntrack::{self, TrackedConnection},
     },
 };
-use crate::core::{
-    model::{Family, PortProtocol},
-    services::{BalancerChange, BalancerEntry, flows::FlowTargets},
-};
+use crate::core::model::{Family, PortProtocol};
 
 pub use self::{
     reply_routes::{DivertedReplies, ReplyRoutes, route_replies},

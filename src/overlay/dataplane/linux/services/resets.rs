@@ -14,13 +14,11 @@ use nix::{
     sys::socket::{setsockopt, sockopt::IpTransparent},
 };
 use socket2::{Domain, Socket, Type};
+use weft_rules::services::flows::Flow;
 
 use super::{KernelBalancer, families_of, routes};
 use crate::{
-    core::{
-        model::{Family, PortProtocol},
-        services::flows::Flow,
-    },
+    core::model::{Family, PortProtocol},
     linux::kernel::{namespace, sockets},
 };
 

@@ -7,12 +7,11 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 
+use weft_rules::services::{BalancerEntry, SlotRange};
+
 use super::{host_echoes, port_rules::HostMaps, udp_flows};
 use crate::{
-    core::{
-        model::{Family, Mac},
-        services::{BalancerEntry, SlotRange},
-    },
+    core::model::{Family, Mac},
     linux::nft::{
         Address, Chain, Edit, Hook, Map, Operand, Protocol, Rule, Set, Transaction,
         operand::{self, constant, destination, source},

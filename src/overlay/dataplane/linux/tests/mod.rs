@@ -21,16 +21,14 @@ use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressMessage},
 };
 use tempfile::TempDir;
+use weft_rules::overlay::VtepAllowlist;
 
 use super::{
     kernel::{address, netlink::NetlinkChange},
     *,
 };
 use crate::{
-    core::{
-        model::{EndpointId, Mac, Prefix, Vni},
-        overlay::VtepAllowlist,
-    },
+    core::model::{EndpointId, Mac, Prefix, Vni},
     link_name, reconcile,
 };
 

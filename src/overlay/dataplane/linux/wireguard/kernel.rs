@@ -20,13 +20,11 @@ use rtnetlink::{
     packet_core::{Emitable, NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, ParseableParametrized},
     sys::protocols::NETLINK_GENERIC,
 };
+use weft_rules::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardSecret};
 use weft_wireguard::control::DeviceStatus;
 
 use super::WIREGUARD_INTERFACE;
-use crate::{
-    core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardSecret},
-    linux::kernel::netlink::single_request,
-};
+use crate::linux::kernel::netlink::single_request;
 
 /// Maximum number of peers in a message, because an attribute is limited to 64 KiB.
 const PEERS_MAX: usize = 200;

@@ -29,16 +29,11 @@ use super::{
     nft::vtep_allowlist::VtepAllowlists,
     refused,
 };
-use crate::{
-    DataplaneError,
-    core::{
-        model::Prefix,
-        overlay::{PeerChange, PeerStatus, Underlay, WireguardKeys, WireguardPeers},
-    },
-};
+pub use weft_driver::{WIREGUARD_INTERFACE, WireguardKind};
 
-/// The name of the interface.
-pub const WIREGUARD_INTERFACE: &str = "weft-wg";
+use weft_rules::overlay::{PeerChange, PeerStatus, Underlay, WireguardKeys, WireguardPeers};
+
+use crate::{DataplaneError, core::model::Prefix};
 
 /// The names of the files beside the directory of the namespaces.
 const KEYS_FILE: &str = "wireguard.keys";
@@ -46,15 +41,6 @@ const SOCKET_FILE: &str = "wireguard.sock";
 
 /// A clock that goes back by less passes the time of the last handshake before the next one, which is due after two minutes.
 const HARMLESS_STEP: Duration = Duration::from_secs(60);
-
-/// An implementation of WireGuard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WireguardKind {
-    /// That of the kernel.
-    Kernel,
-    /// A process of this program.
-    Userspace,
-}
 
 /// The WireGuard interface of this host. It is created by [`Self::reconcile`].
 pub struct WireguardInterface {

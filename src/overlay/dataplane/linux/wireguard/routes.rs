@@ -11,11 +11,9 @@ use rtnetlink::{
         route::{RouteAddress, RouteAttribute, RouteMessage, RouteType},
     },
 };
+use weft_rules::overlay::WIREGUARD_PREFIX;
 
-use crate::{
-    core::overlay::WIREGUARD_PREFIX,
-    linux::kernel::netlink::{Netlink, NetlinkChange},
-};
+use crate::linux::kernel::netlink::{Netlink, NetlinkChange};
 
 /// The metrics of the two routes.
 const THROUGH_INTERFACE: u32 = 256;

@@ -7,8 +7,8 @@ use weft_api::null_as_default;
 use weft_core::{
     allocator::VNI_FIRST,
     model::{NetworkRecord, Vni},
-    overlay::TunnelSettings,
 };
+use weft_rules::overlay::TunnelSettings;
 
 use super::{bridge_pools::BridgePool, listing::EngineNetwork};
 

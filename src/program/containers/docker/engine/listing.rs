@@ -14,19 +14,18 @@ use weft_controller::{PROJECT_LABEL, UpdateEndpoint};
 use weft_core::{
     keys::{self, KeyError},
     model::{ContainerLabels, EndpointId, Prefix},
-    services::labels::mark_stateful,
 };
 use weft_dns::Bridge;
+use weft_rules::services::labels::mark_stateful;
 
 use super::{
     endpoint_id,
     inspection::ImageManifest,
     projects::{NetworkUser, ONE_OFF_LABEL, SERVICE_LABEL, service_of},
 };
-use crate::own_labels::{published_ports, with_exposed_port};
 use crate::{
     docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions, VERSION_LABEL},
-    own_labels::OwnLabels,
+    own_labels::{OwnLabels, published_ports, with_exposed_port},
     volumes::{ContainerMount, has_state},
 };
 

@@ -21,13 +21,11 @@ use tokio::{
     sync::{Mutex, Notify},
     task::JoinSet,
 };
+use weft_rules::overlay::kernel_version;
 
 use crate::{
     DataplaneError,
-    core::{
-        model::{NetworkId, Vni},
-        overlay::kernel_version,
-    },
+    core::model::{NetworkId, Vni},
     linux::{
         kernel::{namespace, netlink::refused},
         nft::{Table, TableFamily},

@@ -1,0 +1,39 @@
+//! Validates the peer records of other nodes in the table `overlay_peers`.
+
+use weft_core::{
+    model::{NodeId, PeerRecord, Value},
+    tables::OVERLAY_PEERS,
+};
+use weft_driver::TableEvent;
+use weft_rules::overlay::{check_peer, wireguard_node};
+
+use super::network::OverlayNetworkState;
+
+/// Applies a peer record. An invalid record removes the peer and does not affect other records.
+pub(super) fn handle_event(state: &mut OverlayNetworkState, event: &TableEvent) {
+    let Ok(endpoint) = OVERLAY_PEERS.read_key(event.owner, &event.key) else {
+        state.refused += 1;
+        tracing::warn!(network = %state.name, owner = %event.owner, "peer record without a valid endpoint id, ignored");
+        return;
+    };
+    let peer = event.value.as_ref().and_then(|value| {
+        let peer = read_peer(event.owner, value);
+        if let Err(reason) = &peer {
+            state.refused += 1;
+            tracing::warn!(network = %state.name, owner = %event.owner, %endpoint, %reason, "invalid peer record, ignored");
+        }
+        peer.ok()
+    });
+    state.overlay.handle_peer(endpoint, peer);
+}
+
+fn read_peer(owner: NodeId, value: &Value) -> Result<PeerRecord, String> {
+    let peer = OVERLAY_PEERS
+        .read_record(value)
+        .map_err(|malformed| malformed.to_string())?;
+    check_peer(&peer).map_err(|unusable| unusable.to_string())?;
+    if wireguard_node(peer.vtep).is_some_and(|node| node != owner) {
+        return Err(format!("{} is the address of another node", peer.vtep.0));
+    }
+    Ok(peer)
+}
