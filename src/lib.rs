@@ -42,56 +42,53 @@
 //! their endpoints, and network drivers subscribe to its tables. Entries are tied to their endpoint: they are removed on all
 //! nodes when it leaves or its node fails. A leader elected by Raft allocates VXLAN ids, subnets and address blocks.
 //!
-//! ```text
-//!  UDP, TCP                                                                              kernel
-//!     │                                                                                    ▲
-//! transport ► core::wire ─► core::membership ─┐                                            │
-//!     ▲      decrypt, decode   up, down       ├─► core::netdb ─► core::watch ─► driver ─► dataplane
-//!     │                                       │     apply          notify      desired   steps(actual, desired)
-//!     └── core::node::poll_transmit ◄── push ─┘       ▲                           ▲
-//!                                                     │ table entries             │ join
-//!                                                     └────────── endpoint ◄──────┤
-//!  CLI, HTTP, Docker, CNI ─► api ─► controller ─► transport::Handle ─► core::node
-//!                                       └───────► raft ─► core::allocator ─► cluster log in core::netdb
-//! ```
-//!
-//! The upper path is the dissemination of a change. The lower path is the join of an endpoint: [`api`] parses the request;
-//! [`controller`] requests the allocations from the leader, then calls the driver's join; the driver returns table entries;
-//! [`core::netdb`] appends them to this node's log and pushes them immediately; every other node that is attached to the
-//! network notifies its drivers.
-//!
 //! # Packages and modules
 //!
-//! [`core`] makes the decisions and performs no IO: it has no socket, clock, entropy, file, task, lock or `async`. Time and
-//! randomness are arguments, so the same [`core::node::Node`] runs under tokio in the daemon and in virtual time in the
-//! simulator ([`sim`]).
+//! Each folder of `src` is a floor, and uses only the floors below it. Each folder of a floor is a package, and uses only packages
+//! before it in these tables. The one exception is the feature `control-socket` of `node`, which uses `daemon`. This package
+//! re-exports the linked ones. `docs/internals/architecture.md` follows an entry through the floors.
 //!
-//! Each folder of `src` is a package, and uses only packages before it in this table. This package re-exports the linked ones. The
-//! first four are in `src/gossip`, and know nothing of Raft, a store, HTTP or containers.
+//! `protocol`, `core` and `rules` make the decisions and perform no IO: they have no socket, clock, entropy, file, task, lock or
+//! `async`. Time and randomness are arguments, so the same [`core::node::Node`] runs under tokio in the daemon and in virtual time
+//! in the simulator ([`sim`]). The module [`core`] has all three.
 //!
-//! | package | purpose |
+//! | `src/gossip` | members and tables |
 //! |---|---|
-//! | `protocol` | decisions of gossip: the modules below from `model` to `tables`, `stale` and `node` |
+//! | `protocol` | decisions of gossip: membership, network database, wire format |
 //! | [`transport`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
 //! | `agent` | tasks of a member: tables, members and labels, the search; the light node |
 //! | `front` | the library `weft-gossip` |
-//! | [`core`] | decisions of the allocator and the container network; it re-exports `protocol` |
-//! | [`sim`] | simulator: many nodes in virtual time, reproducible by seed |
+//!
+//! | `src/control` | the allocator and the drivers' contract |
+//! |---|---|
+//! | `core` | decisions of the allocator, and the records that every voter must understand |
 //! | [`store`] | the data file: endpoints, entries and identity of this node |
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
+//! | [`driver`] | driver contract and registry |
+//! | `cluster` | operations on members, trust, networks, endpoints and addresses; the trait for extensions |
+//! | `lifecycle` | start and stop of a member |
+//! | [`node`] | the library `weft-node` |
+//!
+//! | `src/overlay` | the container network |
+//! |---|---|
+//! | `rules` | decisions: desired links and entries, services, policy, diagnosis |
 //! | `privileges` | drops the privileges of the processes that outlive the daemon |
 //! | `ports` | sockets of published ports, and the process that serves them |
 //! | `wireguard` | WireGuard process for kernels without WireGuard |
 //! | [`dataplane`] | reconciles links, forwarding entries and filters in the kernel |
 //! | `lookup` | lookup of host names without the NSS modules of the C library |
 //! | [`plugin`] | client for Docker plugins |
-//! | [`driver`] | driver contract, registry, overlay driver, plugin drivers |
+//! | `drivers` | overlay driver, plugin drivers |
 //! | [`dns`] | DNS servers for endpoints and containers |
-//! | [`controller`] | operations on networks, endpoints, addresses and services |
+//! | [`controller`] | the extension of a member: sandboxes, engines, services, policy, diagnosis, benchmarks |
+//! | [`docker`] | Docker: plugin protocols, networks and names of the engine |
+//!
+//! | `src/program` | the program `weft` |
+//! |---|---|
+//! | [`sim`] | simulator: many nodes in virtual time, reproducible by seed |
 //! | [`api`] | HTTP API and its client |
-//! | [`containers`] | Docker (plugin protocols, networks and names of the engine), CNI and Podman |
-//! | [`daemon`] | start and stop of the daemon, and its settings ([`config`]) |
-//! | [`node`] | the library `weft-node`: the daemon behind the types of `front` |
+//! | [`containers`] | the plugins for CNI and Podman, and the socket for Docker |
+//! | [`daemon`] | a member with the container network and its servers; the settings ([`config`]) |
 //! | `output` | text, tables and JSON on the terminal |
 //! | `lab` | local clusters, demo, chaos tests, benchmarks, and their reports ([`report`]) |
 //! | [`cli`] | arguments of all commands, and the commands that are not in `lab` |

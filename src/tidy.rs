@@ -1,6 +1,6 @@
-//! Checks of the source tree that neither Cargo nor Clippy can make: order of modules, module documentation and top level.
+//! Checks of the source tree that neither Cargo nor Clippy can make: order of floors and modules, module documentation and top level.
 //!
-//! Cargo enforces which package may use which (see the `Cargo.toml` of each folder in `src`).
+//! Within a floor, Cargo enforces which package may use which.
 
 use std::{
     fs,
@@ -11,12 +11,36 @@ use weft_core::keys::{self, KeyPlace};
 
 /// The modules of `protocol`, in order. A module uses only modules before it, so there are no cycles.
 const PROTOCOL_MODULES: &str = "model wire membership netdb watch paths tables stale fault node";
-/// The same for `core`.
+/// The same for `core` and `rules`.
 const CORE_MODULES: &str =
-    "keys model ipam prevote overlay tables services policy diagnosis allocator";
+    "keys model hosts ipam prevote overlay tables diagnosis policy allocator";
+const RULES_MODULES: &str = "overlay services policy diagnosis";
+/// The same for `cluster`.
+const CLUSTER_MODULES: &str = "error view context calls changes plugin_checks members trust ipam addresses extension feature networks \
+    endpoints tables attachments restores allocator_start health without_containers decode cluster leave stream_handlers run";
 /// The same for the controller. Only the modules after `Controller` use that type.
-const CONTROLLER_MODULES: &str = "error view context cluster feature members trust ipam addresses networks endpoints tables attachments \
-    restores allocator_start services policy drivers bench status diagnosis decode Controller operations leave stream_handlers run tests";
+const CONTROLLER_MODULES: &str = "dataplane reconciler sandboxes engines routes services policy drivers bench status diagnosis \
+    container_network decode Controller operations tests";
+
+/// The folders of `src`. The packages of one use only those of the same and of earlier ones.
+const FLOORS: [&str; 4] = ["gossip", "control", "overlay", "program"];
+
+/// The code of the two lower floors that names a container engine, because every member must understand it.
+const ENGINE_NAMES_BELOW: [&str; 9] = [
+    // Stored and replicated records, and the names of their tables.
+    "gossip/protocol/model/",
+    "gossip/protocol/tables/",
+    "control/store/",
+    // The names of interfaces whose address a node does not advertise.
+    "gossip/transport/host_address.rs",
+    // Labels and options, which any member may have to check as the leader.
+    "control/core/keys/",
+    "control/core/allocator/",
+    "control/core/overlay/mtu.rs",
+    "control/driver/",
+    // The name of a check in the reports that members exchange.
+    "control/core/diagnosis/mod.rs",
+];
 
 /// Entries of the top level, apart from dotfiles and the files that `.gitignore` names.
 const TOP_LEVEL: [&str; 13] = [
@@ -36,33 +60,77 @@ const TOP_LEVEL: [&str; 13] = [
 ];
 
 #[test]
-fn modules_of_core_use_only_modules_before_them() {
+fn modules_of_the_decisions_use_only_modules_before_them() {
     check_order("src/gossip/protocol", PROTOCOL_MODULES);
     check_order("src/control/core", CORE_MODULES);
+    check_order("src/overlay/rules", RULES_MODULES);
 }
 
 #[test]
-fn packages_of_gossip_use_no_other_package_of_weft() {
-    let own = ["weft-protocol", "weft-transport", "weft-agent"];
-    let mut manifests = files("src/gossip");
-    manifests.retain(|path| path.ends_with("Cargo.toml"));
-    assert_eq!(manifests.len(), own.len() + 1);
+fn modules_of_the_operations_use_only_modules_before_them() {
+    check_order("src/control/cluster", CLUSTER_MODULES);
+    check_order("src/overlay/controller", CONTROLLER_MODULES);
+}
 
-    for path in manifests {
-        let text = fs::read_to_string(&path).unwrap();
-        for line in text.lines().filter(|line| line.starts_with("weft")) {
-            assert!(
-                own.iter().any(|name| line.starts_with(name)),
-                "{}: {line}",
-                path.display()
-            );
+#[test]
+fn packages_use_no_floor_above_their_own() {
+    let workspace = include_str!("../Cargo.toml");
+    let floor_of = |package: &str| {
+        let is_in = |floor| workspace.contains(&format!("\n{package} = {{ path = \"src/{floor}/"));
+        FLOORS.into_iter().position(is_in).unwrap()
+    };
+    let mut upwards = Vec::new();
+    for (floor, folder) in FLOORS.iter().enumerate() {
+        let mut manifests = files(&format!("src/{folder}"));
+        manifests.retain(|path| path.ends_with("Cargo.toml"));
+        assert!(!manifests.is_empty(), "{folder}");
+        for path in manifests {
+            let package = path.parent().unwrap().file_name().unwrap().display();
+            let text = fs::read_to_string(&path).unwrap();
+            let mut used = Vec::from_iter(text.lines().filter(|line| line.starts_with("weft")));
+            used.retain(|line| floor_of(line.split([' ', '.']).next().unwrap()) > floor);
+            upwards.extend(used.iter().map(|line| format!("{package}: {line}")));
         }
     }
+
+    // For the released `NodeBuilder::control_socket`.
+    assert_eq!(
+        upwards,
+        ["node: weft-daemon = { workspace = true, optional = true }"]
+    );
 }
 
 #[test]
-fn modules_of_the_controller_use_only_modules_before_them() {
-    check_order("src/overlay/controller", CONTROLLER_MODULES);
+fn lower_floors_name_no_container_engine() {
+    let mut files = ["src/gossip", "src/control"].map(rust_files).concat();
+    let is_allowed = |path: &Path| {
+        let path = path
+            .strip_prefix(root().join("src"))
+            .unwrap()
+            .to_str()
+            .unwrap();
+        path.contains("tests")
+            || ENGINE_NAMES_BELOW
+                .iter()
+                .any(|known| path.starts_with(known))
+    };
+    files.retain(|path| {
+        let text = fs::read_to_string(path).unwrap().to_lowercase();
+        let mut code = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"));
+        let names = ["docker", "podman", "compose", "swarm", "netavark"];
+        !is_allowed(path) && code.any(|line| names.iter().any(|name| line.contains(name)))
+    });
+
+    assert_eq!(files, Vec::<PathBuf>::new());
+}
+
+#[test]
+fn decisions_have_the_lints_against_io() {
+    let lints = include_str!("control/core/.clippy.toml");
+
+    assert_eq!(include_str!("overlay/rules/.clippy.toml"), lints);
 }
 
 #[test]
@@ -122,8 +190,7 @@ fn each_deliberate_defect_is_activated_by_a_test() {
 #[test]
 fn each_folder_of_src_is_a_package_of_the_map() {
     let map = include_str!("lib.rs");
-    let floors = ["gossip", "control", "overlay", "program"];
-    let entries = floors.map(|floor| fs::read_dir(root().join("src").join(floor)).unwrap());
+    let entries = FLOORS.map(|floor| fs::read_dir(root().join("src").join(floor)).unwrap());
     let paths = entries
         .into_iter()
         .flatten()

@@ -14,6 +14,7 @@ use tracing_mutex::stdsync::Mutex;
 use weft_agent::search::SeedSearch;
 use weft_core::{
     allocator::{Action, AllocatorError},
+    diagnosis::list,
     ipam::DefaultPools,
     membership::MemberStatus,
     model::{NetworkId, NodeId},
@@ -21,13 +22,12 @@ use weft_core::{
     wire::founding::FoundingId,
 };
 use weft_raft::{ProposeError, Raft};
-use weft_rules::diagnosis::list;
 use weft_store::Store;
 use weft_transport::{Backoff, Handle, Stopped};
 
 use crate::{
-    Context, ControllerError, Dependencies, MemberDirectory, NamedMember,
-    cluster::{ClusterClient, RequestLoad, answered, ask_all, requests::MemberRequest},
+    Code, Context, ControllerError, Dependencies, Failure, MemberDirectory, NamedMember,
+    calls::{ClusterClient, RequestLoad, answered, ask_all, requests::MemberRequest},
     context::{entropy, local_store::LocalStore, proposal_error},
 };
 
@@ -78,6 +78,20 @@ pub enum AllocatorStartError {
     NoLeader,
     #[error(transparent)]
     Controller(#[from] ControllerError),
+}
+
+#[doc(hidden)]
+impl From<AllocatorStartError> for Failure {
+    fn from(error: AllocatorStartError) -> Self {
+        let code = match error {
+            AllocatorStartError::Controller(error) => return error.into(),
+            AllocatorStartError::NoDisk => Code::Invalid,
+            AllocatorStartError::Unanswered(_) => Code::NotReady,
+            AllocatorStartError::OtherSettings => Code::Founded,
+            AllocatorStartError::NoLeader => Code::NoLeader,
+        };
+        Self::new(code, error.to_string())
+    }
 }
 
 impl From<Stopped> for AllocatorStartError {

@@ -1,43 +1,38 @@
-//! Optional features of networks, such as services and the policy.
+//! Optional features of networks.
 //!
 //! A feature implements [`NetworkFeature`] and registers once. Networks, endpoints and restores call all features through
-//! [`NetworkFeatures`], and know none by name. A feature with rules in the kernel lets a [`reconciler`] maintain them.
+//! [`NetworkFeatures`], and know none by name.
 
-pub(super) mod entries;
-pub(super) mod reconciler;
+use std::sync::{Arc, OnceLock, Weak};
 
-#[cfg(test)]
-mod tests;
-
-use std::sync::{Arc, Weak};
-
-use futures_util::{
-    FutureExt,
-    future::{BoxFuture, ready},
+use futures_util::future::BoxFuture;
+use weft_core::{
+    model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
+    overlay::ComparedItem,
 };
-use tokio::sync::watch;
-use weft_core::model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord};
 use weft_driver::Options;
-use weft_rules::overlay::ComparedItem;
 use weft_store::StoredEndpoint;
+use weft_transport::Stopped;
 
-use crate::{ControllerError, UpdateNetwork};
-
-/// The answer of a feature. An error ends the operation that has called it.
-pub(crate) type FeatureResult<'a, T = ()> = BoxFuture<'a, Result<T, ControllerError>>;
+use crate::{
+    ControllerError, UpdateNetwork,
+    extension::{Extension, StepResult, done},
+};
 
 /// The steps in the life of a network at which a feature can act. It is called for each network, also if that does not use it.
-pub(crate) trait NetworkFeature: Send + Sync {
+pub trait NetworkFeature: Send + Sync {
     /// Checks the options of a new network.
-    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> FeatureResult<'a>;
+    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> StepResult<'a>;
 
     /// Checks an update. `after` has the requested options; the feature may add its own.
     fn revise<'a>(
         &'a self,
-        request: &'a UpdateNetwork,
-        before: &'a NetworkRecord,
-        after: &'a mut NetworkRecord,
-    ) -> FeatureResult<'a>;
+        _request: &'a UpdateNetwork,
+        _before: &'a NetworkRecord,
+        _after: &'a mut NetworkRecord,
+    ) -> StepResult<'a> {
+        done()
+    }
 
     /// Returns why an update is not in effect while a node is down. `None` if that node may apply it later.
     fn objection_to_down_node(
@@ -49,7 +44,7 @@ pub(crate) trait NetworkFeature: Send + Sync {
     }
 
     /// Applies a new or changed network. Called before its driver gets it, so that rules precede the first port.
-    fn set_up<'a>(&'a self, _network: &'a NetworkRecord) -> FeatureResult<'a> {
+    fn set_up<'a>(&'a self, _network: &'a NetworkRecord) -> StepResult<'a> {
         done()
     }
 
@@ -59,7 +54,7 @@ pub(crate) trait NetworkFeature: Send + Sync {
         _network: NetworkId,
         _driver: &'a Name,
         _options: &'a Options,
-    ) -> FeatureResult<'a> {
+    ) -> StepResult<'a> {
         done()
     }
 
@@ -78,40 +73,59 @@ pub(crate) trait NetworkFeature: Send + Sync {
     }
 
     /// Waits until an endpoint that was just published may be used. After an error, it is withdrawn.
-    fn admit<'a>(&'a self, _endpoint: &'a EndpointRecord) -> FeatureResult<'a> {
+    fn admit<'a>(&'a self, _endpoint: &'a EndpointRecord) -> StepResult<'a> {
         done()
     }
 
     /// Removes all state of a network.
-    fn remove(&self, _network: NetworkId) -> FeatureResult<'_> {
+    fn remove(&self, _network: NetworkId) -> StepResult<'_> {
         done()
     }
 
     /// Returns the networks with state on disk, which may have been removed while no daemon ran.
-    fn stored_networks(&self) -> FeatureResult<'_, Vec<NetworkId>> {
+    fn stored_networks(&self) -> StepResult<'_, Vec<NetworkId>> {
         done()
     }
 
     /// Adds the options that this node has applied, and that the record from a backup lacks.
-    fn after_restore<'a>(&'a self, _network: &'a mut NetworkRecord) -> FeatureResult<'a> {
+    fn after_restore<'a>(&'a self, _network: &'a mut NetworkRecord) -> StepResult<'a> {
         done()
     }
 
     /// Compares its state in the kernel with the desired one, and starts a repair if they differ.
-    fn compare(&self, network: NetworkId) -> BoxFuture<'_, Vec<ComparedItem>>;
+    fn compare(&self, _network: NetworkId) -> BoxFuture<'_, Vec<ComparedItem>> {
+        Box::pin(async { Vec::new() })
+    }
 }
 
 /// Calls the method of the same name of each feature, in the order of their registration. All clones share them.
 ///
 /// The references are weak, because a feature may use the networks and endpoints that call it.
 #[derive(Clone, Default)]
-pub(crate) struct NetworkFeatures(watch::Sender<Vec<Weak<dyn NetworkFeature>>>);
+pub struct NetworkFeatures(Arc<OnceLock<Registered>>);
+
+struct Registered {
+    extension: Weak<dyn Extension>,
+    features: Vec<Weak<dyn NetworkFeature>>,
+}
 
 impl NetworkFeatures {
-    /// Adds features. They must be kept as long as the controller.
-    pub(crate) fn register(&self, features: &[Arc<dyn NetworkFeature>]) {
+    /// Sets the extension and the features, once. They must be kept as long as the node runs.
+    pub fn register(&self, extension: Arc<dyn Extension>, features: &[Arc<dyn NetworkFeature>]) {
+        self.0.get_or_init(|| Registered {
+            extension: Arc::downgrade(&extension),
+            features: features.iter().map(Arc::downgrade).collect(),
+        });
+    }
+
+    /// Fails after the extension was dropped, so that no operation skips it.
+    pub(crate) fn extension(&self) -> Result<Arc<dyn Extension>, Stopped> {
         self.0
-            .send_modify(|all| all.extend(features.iter().map(Arc::downgrade)));
+            .get()
+            .ok_or(Stopped)?
+            .extension
+            .upgrade()
+            .ok_or(Stopped)
     }
 
     pub(crate) async fn check(
@@ -197,10 +211,7 @@ impl NetworkFeatures {
         Ok(networks)
     }
 
-    pub(crate) async fn compare(
-        &self,
-        network: NetworkId,
-    ) -> Result<Vec<ComparedItem>, ControllerError> {
+    pub async fn compare(&self, network: NetworkId) -> Result<Vec<ComparedItem>, ControllerError> {
         let mut items = Vec::new();
         for feature in self.all()? {
             items.extend(feature.compare(network).await);
@@ -208,13 +219,10 @@ impl NetworkFeatures {
         Ok(items)
     }
 
-    /// Fails after the controller was dropped, so that no operation skips a feature.
+    /// Fails after the features were dropped, so that no operation skips a feature.
     pub(crate) fn all(&self) -> Result<Vec<Arc<dyn NetworkFeature>>, ControllerError> {
-        let all: Option<_> = self.0.borrow().iter().map(Weak::upgrade).collect();
+        let features = &self.0.get().ok_or(Stopped)?.features;
+        let all: Option<_> = features.iter().map(Weak::upgrade).collect();
         all.ok_or(ControllerError::Stopped)
     }
-}
-
-fn done<T: Default + Send + 'static>() -> FeatureResult<'static, T> {
-    ready(Ok(T::default())).boxed()
 }

@@ -1,20 +1,25 @@
 //! Checks the plugins that networks use, and the addresses that these plugins assign.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use weft_core::{
+    diagnosis::{
+        Severity,
+        fault::{FaultCode, FaultSubject, NodeFault},
+    },
     model::{Name, NetworkRecord, driver_name},
     tables::{ENDPOINTS, NETWORKS},
 };
-use weft_driver::{RegistryError, Scope};
-use weft_rules::diagnosis::{
-    Severity,
-    fault::{FaultCode, FaultSubject, NodeFault},
-};
-use weft_transport::Stopped;
+use weft_driver::{Registry, RegistryError, Scope};
+use weft_transport::{Handle, Stopped};
 
-use crate::{ControllerError, DriverReports, context::setup_state::SetupState, ipam::NetworkIpam};
+use crate::{
+    Context, ControllerError, Dependencies,
+    context::{faults::FaultReporter, setup_state::SetupState},
+    ipam::NetworkIpam,
+};
 
 /// Pause between two checks.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
@@ -65,7 +70,29 @@ impl PluginFault {
     }
 }
 
-impl DriverReports {
+/// Checks the drivers that networks use, unless they are built in.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct PluginChecks {
+    context: Context,
+    handle: Handle,
+    registry: Arc<Registry>,
+    /// The plugins in use, each with the reason if it does not work.
+    plugin_faults: watch::Sender<BTreeMap<Name, Option<String>>>,
+    plugin_reporter: Arc<FaultReporter>,
+}
+
+impl PluginChecks {
+    pub(crate) fn new(parts: &Dependencies, context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            registry: parts.registry.clone(),
+            plugin_faults: watch::Sender::default(),
+            plugin_reporter: context.faults().reporter(),
+        }
+    }
+
     /// Checks the plugins while networks use any.
     pub(crate) async fn check_plugins(self) -> Result<(), Stopped> {
         let mut watcher = self.handle.watch_table(NETWORKS);
@@ -91,7 +118,6 @@ impl DriverReports {
     }
 
     /// Checks the plugins now if one of them has no result yet, as after a start. It would otherwise count as working.
-    #[doc(hidden)]
     pub async fn check_new_plugins(&self) -> Result<(), ControllerError> {
         let mut networks = self.context.network_list().await?;
         networks.retain(|network| self.plugins_of(network).next().is_some());
@@ -107,7 +133,6 @@ impl DriverReports {
     }
 
     /// Returns the plugins that networks use, each with the reason if it does not work.
-    #[doc(hidden)]
     pub fn plugin_faults(&self) -> BTreeMap<Name, Option<String>> {
         self.plugin_faults.borrow().clone()
     }

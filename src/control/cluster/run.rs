@@ -1,4 +1,4 @@
-//! The start of the controller: it publishes the stored entries, then runs the background tasks of the services.
+//! Publishes the stored entries, then runs the background tasks of all parts.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +10,7 @@ use weft_raft::ClusterLogUpdate;
 use weft_transport::Stopped;
 
 use super::{
-    Controller, ControllerError, Restores, context::local_store::LocalStore,
+    Cluster, ControllerError, Restores, context::local_store::LocalStore,
     members::firewall::watch_for_firewall,
 };
 
@@ -19,7 +19,7 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// How long a starting node waits for the list of networks before it publishes its stored entries.
 const LIST_WITHIN: Duration = Duration::from_secs(3);
 
-impl Controller {
+impl Cluster {
     /// Publishes the entries on disk, then follows the cluster until `shutdown`.
     ///
     /// `updates` contains the cluster log entries that Raft has committed.
@@ -51,10 +51,9 @@ impl Controller {
         for task in early.into_iter().chain([of_trust]) {
             monitor.spawn_on(&mut tasks, task);
         }
-        let mut routes = Default::default();
         let restored = async {
             // Before the node is ready, so that its first signature covers them.
-            self.networks.publish_routes(&mut routes).await?;
+            self.networks.publish_routes().await?;
             self.restore_entries().await
         };
         match restored.await {
@@ -78,23 +77,13 @@ impl Controller {
             self.publisher.clone().retry_removals().boxed(),
             self.tables.shared().clone().run_expiry().boxed(),
             self.addresses.clone().return_leases().boxed(),
-            self.networks.clone().follow_routes(routes).boxed(),
-            self.drivers.clone().log_dataplane_warnings().boxed(),
-            self.drivers.clone().check_plugins().boxed(),
+            self.plugins.clone().check_plugins().boxed(),
             self.networks.clone().watch_pools().boxed(),
             self.reachability
                 .clone()
                 .report_unreachable_callers()
                 .boxed(),
             self.attachments.clone().sweep().boxed(),
-            self.endpoints.clone().follow_lost_paths().boxed(),
-            self.endpoints.clone().follow_podman_names().boxed(),
-            self.services.balancers.as_ref().clone().run().boxed(),
-            self.services.hosts.clone().run().boxed(),
-            self.services.hosts.ports.clone().run().boxed(),
-            self.services.clone().follow_labels().boxed(),
-            self.bench.clone().supervise_networks().boxed(),
-            self.bench.clone().supervise_leaderless().boxed(),
             self.with_allocator(self.ephemeral.clone().run()),
             self.with_allocator(Restores::clone(&self.restores).follow_received()),
         ];
@@ -110,6 +99,7 @@ impl Controller {
         for task in background
             .into_iter()
             .chain(with_tokens.into_iter().flatten())
+            .chain(self.features.extension()?.tasks())
         {
             monitor.spawn_on(&mut tasks, task);
         }
@@ -121,7 +111,6 @@ impl Controller {
         if timeout(DRAIN, self.context.drain()).await.is_err() {
             tracing::warn!("operations were still running when the node stopped");
         }
-        self.publisher.stop_address_checks();
         tasks.shutdown().await;
         outcome
     }

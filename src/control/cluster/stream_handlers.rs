@@ -6,7 +6,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use weft_agent::{calls, members::removed::REMOVED_ANSWER};
-use weft_core::{model::NodeId, wire::codec};
+use weft_core::{
+    allocator::{TransferReply, WantedAddress},
+    model::NodeId,
+    wire::codec,
+};
 use weft_raft as raft;
 use weft_raft::{RaftTransport, TransportError};
 use weft_transport::{
@@ -15,12 +19,15 @@ use weft_transport::{
 };
 
 use super::{
-    Controller, ControllerError, TrustServices,
-    cluster::{error::is_removal_error, forward::Forwarder, requests::MemberRequest},
-    diagnosis::DiagnosisAnswers,
+    Cluster, ControllerError, TrustServices,
+    calls::{
+        error::is_removal_error,
+        forward::Forwarder,
+        requests::{AddressQuery, MemberRequest},
+    },
 };
 
-impl Handler for Controller {
+impl Handler for Cluster {
     fn call(
         &self,
         caller: Caller,
@@ -51,7 +58,7 @@ impl Handler for Controller {
     }
 }
 
-impl Controller {
+impl Cluster {
     /// Answers a [`MemberRequest`].
     async fn answer_keys(&self, from: NodeId, request: &[u8]) -> Result<Bytes, CallRejection> {
         let malformed = |error: codec::CodecError| CallRejection(error.to_string());
@@ -62,6 +69,10 @@ impl Controller {
             keys,
             ..
         } = &*self.trust;
+        let extension = self
+            .features
+            .extension()
+            .map_err(|stopped| failed(stopped.into()))?;
         let answer = match codec::decode(request).map_err(malformed)? {
             MemberRequest::Ring => {
                 let ring = keys.ca_signed(keys.committed_ring());
@@ -87,22 +98,14 @@ impl Controller {
             MemberRequest::NetworkOptions(query) => {
                 codec::encode(&self.networks.until_in_effect(&query).await)
             }
-            MemberRequest::Effect(query) => {
-                codec::encode(&Box::pin(self.services.until_in_effect(&query)).await)
-            }
-            MemberRequest::Ports(query) => {
-                codec::encode(&Box::pin(self.services.answer_ports(query)).await)
-            }
+            MemberRequest::Effect(query) => codec::encode(&extension.answer_effect(query).await),
+            MemberRequest::Ports(query) => codec::encode(&extension.answer_ports(query).await),
             MemberRequest::NetworkUse(network) => {
                 codec::encode(&Box::pin(self.networks.is_used_here(network)).await)
             }
             MemberRequest::StartAllocator => codec::encode(&self.allocator_start.permit(from)),
-            MemberRequest::Diagnose(query) => {
-                self.diagnosis.answer(&query).await.map_err(CallRejection)?
-            }
-            MemberRequest::Bench(request) => {
-                codec::encode(&Box::pin(self.bench.answer(request)).await)
-            }
+            MemberRequest::Diagnose(query) => extension.answer_diagnosis(&query).await?,
+            MemberRequest::Bench(request) => extension.answer_bench(request).await?,
             MemberRequest::Compare(node, received) => {
                 let known = self.restores.answer(node, received).await;
                 codec::encode(&keys.voter_answer(known).await)
@@ -112,11 +115,31 @@ impl Controller {
                 return Box::pin(forwarder.forward(request)).await;
             }
             MemberRequest::TransferAddress(query) => {
-                let reply = self.engine.answer_addresses(from, query).await;
+                let reply = self.answer_addresses(from, query).await;
                 codec::encode(&reply.map_err(failed)?)
             }
         };
         Ok(answer.into())
+    }
+
+    /// Answers the request of another node for an address.
+    async fn answer_addresses(
+        &self,
+        from: NodeId,
+        query: AddressQuery,
+    ) -> Result<TransferReply, ControllerError> {
+        let this = self.clone();
+        let answer = async move {
+            let network = this.context.network_by_id(query.network).await?;
+            if let WantedAddress::Specific(address) = query.wanted {
+                this.features
+                    .extension()?
+                    .free_if_abandoned(&network, address)
+                    .await?;
+            }
+            this.addresses.transfer(&network, from, query.wanted).await
+        };
+        self.context.run_to_completion(answer).await
     }
 
     /// Returns whether a removed node must be rejected. While it is a voter, it may still send Raft messages to transfer its vote.

@@ -61,7 +61,8 @@ impl NetworkTables {
     }
 
     /// Lets users read the tables of a network that has no record, by a name.
-    pub(super) fn set_unlisted_network(&self, network: Option<(&'static str, NetworkId)>) {
+    #[doc(hidden)]
+    pub fn set_unlisted_network(&self, network: Option<(&'static str, NetworkId)>) {
         self.networks.unlisted.send_replace(network);
     }
 

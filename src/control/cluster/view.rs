@@ -7,7 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
     model::{
-        DnsName, EndpointId, EndpointRecord, Mac, Name, NetworkId, NetworkRecord, NodeId, Prefix,
+        ContainerLabels, DnsName, EndpointId, EndpointRecord, Mac, Name, NetworkRecord, NodeId,
+        Prefix,
     },
     netdb::SyncState,
 };
@@ -211,45 +212,6 @@ pub struct SandboxRequest {
     pub has_default_route: bool,
 }
 
-/// Request of a container engine for an endpoint. The engine has reserved the address before, and releases it itself.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EngineEndpoint {
-    /// Its id, which is derived from the engine's id.
-    pub id: EndpointId,
-    /// A temporary name, until the engine reports the container's name.
-    pub name: Name,
-    /// Its reserved addresses, at most one for each family.
-    pub addresses: Vec<IpAddr>,
-    /// The MAC address; `None` for any.
-    pub mac: Option<Mac>,
-}
-
-/// An address that an engine has reserved.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ReservedAddress {
-    /// The network.
-    pub network: NetworkId,
-    /// The address.
-    pub address: IpAddr,
-    /// The endpoint of this node that uses it.
-    pub endpoint: Option<EndpointId>,
-}
-
-/// The container engine of this node's host.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct EngineView {
-    /// Its version; `None` if the engine is not running.
-    pub version: Option<String>,
-    /// A note if Weft was not tested with this version.
-    pub untested: Option<String>,
-    /// A conflict of its swarm with Weft's networks.
-    pub swarm_conflict: Option<String>,
-    /// A warning with a solution if the DNS queries of containers are dropped.
-    pub dns_blocked: Option<String>,
-    /// Networks and containers of the engine that cannot be used, each with the remedy.
-    pub problems: Vec<String>,
-}
-
 /// Kind of a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -314,4 +276,19 @@ pub struct UpdateNetwork {
     /// Names of options to remove, so that their defaults apply.
     #[serde(default)]
     pub remove_options: Vec<String>,
+}
+
+/// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct UpdateEndpoint {
+    /// All labels of its container. Only those for services and the policy, and those with the prefixes of the network, are stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub labels: Option<ContainerLabels>,
+    /// The result of its health check. An unhealthy endpoint gets no new connections of services.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthy: Option<bool>,
+    /// Whether it gets no new connections, whatever its health is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub draining: Option<bool>,
 }

@@ -8,12 +8,12 @@ use std::{collections::BTreeMap, fs, net::SocketAddr, path::Path};
 use anyhow::Context;
 use weft_core::model::NodeId;
 
-use crate::{config::read_text, founding::write_secret};
+use crate::{read_text, write_secret};
 
 const FILE: &str = "addresses";
 
 /// Skips invalid lines: the seeds and the other members also know these addresses.
-pub(crate) fn read(data_dir: &Path) -> BTreeMap<NodeId, SocketAddr> {
+pub fn read(data_dir: &Path) -> BTreeMap<NodeId, SocketAddr> {
     let text = read_text(&data_dir.join(FILE)).unwrap_or_default();
     let entries = text.lines().filter_map(|line| {
         let (node, address) = line.trim().split_once(' ')?;
@@ -23,10 +23,7 @@ pub(crate) fn read(data_dir: &Path) -> BTreeMap<NodeId, SocketAddr> {
 }
 
 /// Replaces or removes the file, unless it has this content.
-pub(crate) fn write(
-    data_dir: &Path,
-    addresses: &BTreeMap<NodeId, SocketAddr>,
-) -> anyhow::Result<()> {
+pub fn write(data_dir: &Path, addresses: &BTreeMap<NodeId, SocketAddr>) -> anyhow::Result<()> {
     if read(data_dir) == *addresses {
         return Ok(());
     }

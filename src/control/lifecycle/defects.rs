@@ -3,11 +3,11 @@
 //! Only debug builds and builds with the feature `mutations` contain this module.
 
 use weft_core::model::{Mutated, Mutation};
-use weft_dataplane::defects::is_active;
+use weft_driver::defects::is_active;
 use weft_store::{Store, StoreError};
 
 /// Activates the defects of the store, at the start of the daemon.
-pub(super) fn damage(store: &Store) -> Result<(), StoreError> {
+pub fn damage(store: &Store) -> Result<(), StoreError> {
     if is_active("lose-entry")
         && let Some((network, entry)) = store.entries()?.first()
     {
@@ -31,7 +31,7 @@ pub(super) fn damage(store: &Store) -> Result<(), StoreError> {
 }
 
 /// Returns the defect of the network database.
-pub(super) fn of_netdb() -> Mutated {
+pub fn of_netdb() -> Mutated {
     match is_active("ignore-order") {
         true => Mutated::by(Mutation::IgnoreOrder),
         false => Mutated::default(),

@@ -5,13 +5,13 @@ use std::{sync::Arc, time::Duration};
 use tokio::{task::spawn_blocking, time::sleep};
 use weft_store::StoreError;
 
-use crate::{DaemonError, control::StartProgress};
+use crate::{DaemonError, StartProgress};
 
 /// Interval between attempts while the disk is full.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 
 /// Retries an operation while the disk is full. The first failure is logged.
-pub(super) async fn wait_for<T: Send + 'static>(
+pub async fn wait_for<T: Send + 'static>(
     progress: &StartProgress,
     work: impl Fn() -> Result<T, StoreError> + Send + Sync + 'static,
 ) -> Result<T, DaemonError> {

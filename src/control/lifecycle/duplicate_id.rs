@@ -23,8 +23,7 @@ use weft_agent::{
     address::Advertised,
     search::{MemberSearch, ask},
 };
-use weft_api::http::types::{Code, Failure};
-use weft_controller::{Faults, ask_for_containers, is_removal_error};
+use weft_cluster::{Code, Failure, Faults, ask_for_containers, is_removal_error};
 use weft_core::{
     model::{Boot, NodeId, nearest_first},
     node::decode_member_list,

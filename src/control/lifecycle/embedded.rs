@@ -1,38 +1,31 @@
-//! The daemon as a part of another program. It has no data plane and no plugins, and changes no process-wide state.
+//! A member as a part of another program. It changes no process-wide state.
 //!
-//! Where `weft up` replaces its process, as after a change of the host's address, an embedded daemon starts its parts again.
+//! Where `weft up` replaces its process, as after a change of the host's address, an embedded member starts its parts again.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 use weft_agent::{
-    AgentError, NodeExtension, NodeState, RunningNode,
+    NodeExtension, NodeState, RunningNode,
     address::{self, HostPort},
     tables::Reply,
     threads::ProtocolThreads,
 };
-use weft_api::http::{
-    LocalApi,
-    types::{Code, Failure},
-};
+use weft_cluster::{Cluster, Code, Failure, NO_CONTAINERS_CAPABILITY};
 use weft_core::{
     membership::MemberStatus,
     model::{Label, Labels},
+    paths::PathPlan,
 };
-use weft_driver::{Registry, RegistryError};
-use weft_drivers::Overlay;
+use weft_driver::{Driver, Null, Registry, RegistryError, overlay::OverlayWithoutKernel};
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 
 use crate::{
-    Daemon, DaemonError, ExitReason, StartOptions,
-    config::{Config, SecretSetting, Seed},
-    control::{ControlServer, StartProgress},
-    founding,
-    host::{address_settings, host_ports},
+    DaemonError, ExitReason, MemberSettings, MemberStart, RunningMember, StartProgress, founding,
     known_members,
-    listeners::Listeners,
     member::{self, ADDED_SEEDS_MAX, LocalMember},
     start_threads,
 };
@@ -40,44 +33,129 @@ use crate::{
 /// Adds a driver to the registry of each start.
 pub type RegisterDriver = Box<dyn Fn(&Registry) -> Result<(), RegistryError> + Send + Sync>;
 
-/// The settings that only an embedded daemon has.
+/// A started member, and what replaces its problems and metrics.
+pub type Started = (RunningMember, Option<Box<dyn NodeExtension>>);
+
+/// Starts a member with further parts.
+pub type StartExtended = Box<
+    dyn for<'a> Fn(EmbeddedStart<'a>) -> BoxFuture<'a, Result<Started, DaemonError>> + Send + Sync,
+>;
+
+/// The settings that only an embedded member has.
 pub struct Embedding {
-    /// Whether [`Config::data_dir`] is used.
+    /// Whether [`MemberSettings::data_dir`] is used.
     pub has_data_dir: bool,
-    /// Whether [`Config::socket`] is used.
-    pub has_socket: bool,
     pub join_timeout: Duration,
     pub drivers: Vec<RegisterDriver>,
     pub secrets: Option<SharedSecrets>,
     /// The seeds that the program has named last.
     pub seeds: watch::Sender<Vec<HostPort>>,
+    /// `None` for a member without the container network.
+    pub start_extended: Option<StartExtended>,
 }
 
-/// The daemon as an extension of the library's node.
-pub struct EmbeddedApi(pub LocalApi);
+/// One start, up to the identity of the node.
+pub struct EmbeddedStart<'a> {
+    pub embedding: &'a Embedding,
+    pub progress: StartProgress,
+    settings: &'a MemberSettings,
+    store: Store,
+    sockets: Sockets,
+    threads: Arc<ProtocolThreads>,
+    is_new: bool,
+    is_restart: bool,
+}
 
-impl NodeExtension for EmbeddedApi {
+/// The member as an extension of the light node.
+pub struct EmbeddedMember {
+    pub cluster: Cluster,
+    reports: Option<Box<dyn NodeExtension>>,
+}
+
+impl NodeExtension for EmbeddedMember {
     fn problems(&self) -> Reply<'_, Vec<String>> {
-        Box::pin(async {
-            let obstacles = self.0.obstacles().await.map_err(extension_error)?;
-            Ok(obstacles
-                .into_iter()
-                .map(|failure| failure.message)
-                .collect())
-        })
+        match &self.reports {
+            Some(reports) => reports.problems(),
+            None => Box::pin(async { Ok(self.cluster.health.problems().await?) }),
+        }
     }
 
     fn metrics(&self) -> Reply<'_, String> {
-        Box::pin(async { self.0.clone().metrics().await.map_err(extension_error) })
+        match &self.reports {
+            Some(reports) => reports.metrics(),
+            None => Box::pin(async { Ok(self.cluster.health.metrics().await?) }),
+        }
     }
 }
 
-fn extension_error(failure: Failure) -> AgentError {
-    AgentError::Extension(failure.into())
+impl EmbeddedStart<'_> {
+    /// Loads the identity of the node, or founds or joins a cluster.
+    pub async fn find_member(self) -> Result<MemberStart, DaemonError> {
+        let Self {
+            embedding,
+            settings,
+            store,
+            sockets,
+            progress,
+            ..
+        } = &self;
+        let joins = embedding.joins(settings);
+        if self.is_new && !joins {
+            let found =
+                address::until_available(&settings.address, sockets.addr, embedding.join_timeout)
+                    .await;
+            found.map_err(|error| Failure::new(Code::TimedOut, error.to_string()))?;
+        }
+        let limit = if self.is_restart || !joins {
+            Duration::MAX
+        } else {
+            embedding.join_timeout
+        };
+        let member = async {
+            match &embedding.secrets {
+                Some(secrets) => LocalMember::with_secret(settings, store, secrets),
+                None => LocalMember::find(settings, store, sockets, !joins, progress).await,
+            }
+        };
+        let Ok(member) = timeout(limit, member).await else {
+            let message = format!(
+                "the node has not joined within {limit:?}: {}",
+                progress.step()
+            );
+            return Err(Failure::new(Code::TimedOut, message).into());
+        };
+        Ok(MemberStart {
+            settings: self.settings.clone(),
+            member: member?,
+            is_new: self.is_new,
+            store: self.store,
+            sockets: self.sockets,
+            threads: self.threads,
+            progress: self.progress,
+            seeds: self.embedding.seeds.clone(),
+        })
+    }
+
+    async fn start_without_containers(self) -> Result<Started, DaemonError> {
+        let embedding = self.embedding;
+        let start = self.find_member().await?;
+        let mut node = start.join_gossip(PathPlan::default(), None).await?;
+        let overlay = OverlayWithoutKernel::new(node.advertised.address.ip());
+        let registry = embedding.registry(Arc::new(overlay))?;
+        let cluster =
+            Cluster::without_containers(node.dependencies(registry, &[NO_CONTAINERS_CAPABILITY]));
+        node.check_certificate(&cluster).await?;
+        let _no_tunnels = node.serve_streams(&cluster);
+        Ok((
+            node.run(&cluster, |log, stop| cluster.clone().run(log, stop)),
+            None,
+        ))
+    }
 }
 
 impl Embedding {
-    pub(crate) fn registry(&self, overlay: Arc<Overlay>) -> Result<Registry, DaemonError> {
+    /// Returns the built-in drivers and those of the program.
+    pub fn registry(&self, overlay: Arc<impl Driver + 'static>) -> Result<Registry, DaemonError> {
         let registry = Registry::built_in(overlay);
         let registered = self
             .drivers
@@ -88,33 +166,34 @@ impl Embedding {
         Ok(registry)
     }
 
-    /// Runs the daemon until `stop`, its leave, or an error. It needs a runtime of its own with a single thread.
+    /// Returns whether a node without an identity needs a member that admits it.
+    fn joins(&self, settings: &MemberSettings) -> bool {
+        self.secrets.is_none() && member::may_join(settings)
+    }
+
+    /// Runs the member until `stop`, its leave, or an error. It needs a runtime of its own with a single thread.
     pub async fn run(
         self,
-        config: Config,
+        settings: MemberSettings,
         state: &watch::Sender<Option<NodeState>>,
         stop: &CancellationToken,
     ) -> Result<(), DaemonError> {
-        weft_lookup::disable_getent_on_this_thread();
         // A wrong name must be refused before the node becomes a member.
-        self.registry(Arc::new(crate::drivers::overlay_in_memory(
-            config.listen,
-            Vec::new(),
-        )))?;
+        self.registry(Arc::new(Null))?;
         let store = if self.has_data_dir {
-            founding::open(&config.data_dir).await?
+            founding::open(&settings.data_dir).await?
         } else {
             Store::in_memory()?
         };
-        self.seeds.send_replace(host_ports(&config.join));
-        let mut daemon = EmbeddedDaemon {
+        self.seeds.send_replace(settings.address.seeds.clone());
+        let mut runs = EmbeddedRuns {
             embedding: self,
-            config,
+            settings,
             store,
         };
         loop {
             let threads = start_threads()?;
-            let next = Box::pin(daemon.run_once(threads.clone(), state, stop)).await;
+            let next = Box::pin(runs.run_once(threads.clone(), state, stop)).await;
             threads.join().await;
             if next?.is_break() {
                 return Ok(());
@@ -124,13 +203,13 @@ impl Embedding {
 }
 
 /// What outlasts a start.
-struct EmbeddedDaemon {
+struct EmbeddedRuns {
     embedding: Embedding,
-    config: Config,
+    settings: MemberSettings,
     store: Store,
 }
 
-impl EmbeddedDaemon {
+impl EmbeddedRuns {
     async fn run_once(
         &mut self,
         threads: Arc<ProtocolThreads>,
@@ -138,7 +217,7 @@ impl EmbeddedDaemon {
         stop: &CancellationToken,
     ) -> Result<ControlFlow<()>, DaemonError> {
         let is_restart = state.borrow().is_some();
-        let mut daemon = match stop
+        let (mut member, reports) = match stop
             .run_until_cancelled(Box::pin(self.start(threads, is_restart)))
             .await
         {
@@ -157,20 +236,21 @@ impl EmbeddedDaemon {
             }
             Some(started) => started?,
         };
-        let api = daemon.local_api();
-        let up = daemon.up();
-        let controller = api.controller();
+        let cluster = member.cluster.clone();
         let running = RunningNode {
-            agent: controller.context.agent().clone(),
-            tables: controller.tables.shared().clone(),
-            members: controller.members.shared().clone(),
-            search: daemon.seed_search.clone(),
-            extension: Some(Box::new(EmbeddedApi(api.clone()))),
+            agent: cluster.context.agent().clone(),
+            tables: cluster.tables.shared().clone(),
+            members: cluster.members.shared().clone(),
+            search: member.seed_search.clone(),
+            extension: Some(Box::new(EmbeddedMember {
+                cluster: cluster.clone(),
+                reports,
+            })),
         };
         let stopped = NodeState {
-            node: up.node,
-            name: up.name.clone(),
-            address: up.address,
+            node: cluster.parts.node,
+            name: cluster.parts.name.clone(),
+            address: member.advertised.address,
             running: None,
         };
         state.send_replace(Some(NodeState {
@@ -179,24 +259,24 @@ impl EmbeddedDaemon {
         }));
 
         let ended = stop
-            .run_until_cancelled(daemon.until_ended())
+            .run_until_cancelled(member.until_ended())
             .await
             .unwrap_or(Ok(ExitReason::Signal));
         state.send_replace(Some(stopped));
         let reason = *ended.as_ref().unwrap_or(&ExitReason::Signal);
 
-        if let Ok(current) = api.controller().members.labels().await {
+        if let Ok(current) = cluster.members.labels().await {
             // The next start must not undo a change of the program. The store has the changed labels.
             let unchanged = self
-                .config
+                .settings
                 .labels
                 .iter()
                 .filter(|(key, value)| current.get(key) == Some(value));
-            self.config.labels =
+            self.settings.labels =
                 Labels::new(unchanged.flat_map(|(key, value)| Label::new(key, value)))
                     .map_err(anyhow::Error::from)?;
         }
-        let stopped = daemon.stop(reason).await;
+        let stopped = member.stop(reason).await;
         match ended? {
             ExitReason::Removed if self.is_ephemeral() => self.prepare_next_join(),
             ExitReason::Moved(_) | ExitReason::RolledBack(_) => stopped.map(ControlFlow::Continue),
@@ -210,76 +290,31 @@ impl EmbeddedDaemon {
         &mut self,
         threads: Arc<ProtocolThreads>,
         is_restart: bool,
-    ) -> Result<Daemon, DaemonError> {
-        let progress = StartProgress::default();
-        let sockets = Sockets::bind(self.config.listen)?;
-        self.config.listen.set_port(sockets.addr.port());
-        let Self {
-            config,
-            store,
-            embedding,
-            ..
-        } = &*self;
-        let mut control = None;
-        if embedding.has_socket {
-            control = Some(ControlServer::open(&config.socket, &progress).await?);
-        }
-        let listeners = Listeners::open(config, control).await?;
-        let is_new = store.identity()?.is_none();
-        let may_found = embedding.secrets.is_none() && !member::may_join(config);
-        let joins = embedding.secrets.is_none() && !may_found;
-        if is_new && !joins {
-            let settings = address_settings(config);
-            let found =
-                address::until_available(&settings, sockets.addr, embedding.join_timeout).await;
-            found.map_err(|error| Failure::new(Code::TimedOut, error.to_string()))?;
-        }
-        let limit = if is_restart || !joins {
-            Duration::MAX
-        } else {
-            embedding.join_timeout
-        };
-        let member = async {
-            match &embedding.secrets {
-                Some(secrets) => LocalMember::with_secret(config, store, secrets),
-                None => LocalMember::find(config, store, &sockets, may_found, &progress).await,
-            }
-        };
-        let Ok(member) = timeout(limit, member).await else {
-            let message = format!(
-                "the node has not joined within {limit:?}: {}",
-                progress.step()
-            );
-            return Err(Failure::new(Code::TimedOut, message).into());
-        };
-        let options = StartOptions {
-            embedding: Some(embedding),
-            ..StartOptions::new(threads)
-        };
-        let daemon = Box::pin(Daemon::start(
-            member?,
-            is_new,
-            store.clone(),
+    ) -> Result<Started, DaemonError> {
+        let sockets = Sockets::bind(self.settings.listen)?;
+        self.settings.listen.set_port(sockets.addr.port());
+        let is_new = self.store.identity()?.is_none();
+        let joins = self.embedding.joins(&self.settings);
+        let start = EmbeddedStart {
+            embedding: &self.embedding,
+            progress: StartProgress::default(),
+            settings: &self.settings,
+            store: self.store.clone(),
             sockets,
-            listeners,
-            config,
-            options,
-            &progress,
-        ))
-        .await?;
-        let daemon = crate::until_up(daemon, is_new && joins).await?;
-        if may_found && self.is_ephemeral() {
-            let token = daemon
-                .local_api()
-                .controller()
-                .trust
-                .joins
-                .token(false)
-                .await
-                .map_err(Failure::from)?;
-            self.config.token = Some(SecretSetting(token.to_string()));
+            threads,
+            is_new,
+            is_restart,
+        };
+        let (member, reports) = match &self.embedding.start_extended {
+            Some(start_extended) => start_extended(start).await?,
+            None => Box::pin(start.start_without_containers()).await?,
+        };
+        let member = member.until_up(is_new && joins, false).await?;
+        if !joins && self.embedding.secrets.is_none() && self.is_ephemeral() {
+            let token = member.cluster.trust.joins.token(false).await;
+            self.settings.token = Some(token.map_err(Failure::from)?.to_string());
         }
-        Ok(daemon)
+        Ok((member, reports))
     }
 
     /// Lets a node join as a new member, after the others have removed it during a partition or a pause.
@@ -294,7 +329,7 @@ impl EmbeddedDaemon {
             .take(ADDED_SEEDS_MAX)
             .map(|member| member.identity.addr.into());
         let seeds = self.embedding.seeds.borrow().clone();
-        self.config.join = seeds.into_iter().chain(known).map(Seed::of).collect();
+        self.settings.address.seeds = seeds.into_iter().chain(known).collect();
         if !member::renew_id(&self.store)? {
             let message = "this node was removed from the cluster, so its endpoints have lost their addresses: start a new node";
             return Err(Failure::new(Code::Removed, message).into());

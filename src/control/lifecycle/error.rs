@@ -1,9 +1,6 @@
-//! Errors of the start and the stop of the daemon.
+//! Errors of the start and the stop of a member.
 
-use weft_api::http::{
-    UnixServerError,
-    types::{Code, Failure},
-};
+use weft_cluster::{Code, Failure};
 use weft_store::StoreError;
 use weft_transport::BindError;
 
@@ -28,13 +25,6 @@ impl From<StoreError> for DaemonError {
     }
 }
 
-impl From<UnixServerError> for DaemonError {
-    fn from(error: UnixServerError) -> Self {
-        let in_use = matches!(error, UnixServerError::InUse { .. });
-        resource_error(in_use, anyhow::Error::from(error))
-    }
-}
-
 impl From<BindError> for DaemonError {
     fn from(error: BindError) -> Self {
         let in_use = matches!(error, BindError::InUse { .. });
@@ -43,7 +33,7 @@ impl From<BindError> for DaemonError {
 }
 
 /// Returns a conflict if another process uses the file, socket or port, else a general failure.
-fn resource_error(in_use: bool, error: anyhow::Error) -> DaemonError {
+pub fn resource_error(in_use: bool, error: anyhow::Error) -> DaemonError {
     if in_use {
         Failure::new(Code::InUse, error.to_string()).into()
     } else {

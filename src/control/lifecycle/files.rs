@@ -1,13 +1,13 @@
-//! Text files that users write, also with the editors and shells of other systems.
+//! Reads the files that users write, also with the editors and shells of other systems, and writes those with secrets.
 
 use std::{
     fs,
-    io::{self, Read},
+    io::{self, Read, Write},
     path::Path,
 };
 
 /// Maximum size of a file, in bytes.
-pub(super) const FILE_MAX: u64 = 1024 * 1024;
+pub const FILE_MAX: u64 = 1024 * 1024;
 
 /// Reads a file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it. Rejects one of more than 1 MiB.
 pub fn read_text(path: &Path) -> io::Result<String> {
@@ -25,6 +25,18 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
     }
     Ok(text.into_owned())
+}
+
+/// Replaces a file atomically with one that only its owner can read.
+pub fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
+    let directory = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
+    let mut file = tempfile::NamedTempFile::new_in(directory.unwrap_or(Path::new(".")))?;
+    file.write_all(content)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }
 
 #[cfg(test)]

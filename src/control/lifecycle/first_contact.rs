@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
-use weft_api::http::types::{Code, Failure};
-use weft_controller::Controller;
+use weft_cluster::{Cluster, Code, Failure};
 use weft_core::{
     model::Name,
     paths::{PATHS_CAPABILITY, PathKind, PathsView},
@@ -15,7 +14,7 @@ use weft_core::{
 };
 use weft_transport::{Backoff, Handle, RetryLog, Stopped, host_address::is_own};
 
-use crate::{config::Seed, member};
+use crate::{MemberSettings, member};
 
 /// Time limit for the paths. The status reports those that are missing later.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
@@ -32,7 +31,7 @@ pub(crate) const WITHOUT_TUNNEL: &str = "it cannot use a tunnel: set --advertise
 /// Waits until the members reach this node. Returns the error if it is behind NAT, and cannot use a tunnel.
 pub(crate) async fn until_connected(
     handle: &Handle,
-    controller: &Controller,
+    cluster: &Cluster,
     has_wireguard: bool,
 ) -> Result<Option<Failure>, Stopped> {
     let started = Instant::now();
@@ -62,7 +61,7 @@ pub(crate) async fn until_connected(
         let is_trying = kinds().any(|kind| kind != PathKind::Direct);
         if !is_reached && !is_trying && !has_asked && started.elapsed() >= ASK_AFTER {
             has_asked = true;
-            if let Some(why) = obstacle(handle, controller, has_wireguard).await? {
+            if let Some(why) = obstacle(handle, cluster, has_wireguard).await? {
                 return Ok(Some(has_left(&why)));
             }
         }
@@ -74,10 +73,10 @@ pub(crate) async fn until_connected(
 /// Waits until a member knows whether this node needs a tunnel.
 pub(crate) async fn until_path_is_known(
     handle: &Handle,
-    controller: &Controller,
-    seeds: &[Seed],
+    cluster: &Cluster,
+    settings: &MemberSettings,
 ) -> Result<(), Stopped> {
-    detect_firewall(handle, controller, seeds).await?;
+    detect_firewall(handle, cluster, settings).await?;
     let started = Instant::now();
     let mut checks = Backoff::new(CHECKS);
     while started.elapsed() < CONNECTED_WITHIN {
@@ -98,26 +97,21 @@ fn has_tunnel(paths: &PathsView) -> bool {
 /// Waits until one of the seeds has tried to connect to this node. A seed that advertises another address needs a tunnel anyway.
 async fn detect_firewall(
     handle: &Handle,
-    controller: &Controller,
-    seeds: &[Seed],
+    cluster: &Cluster,
+    settings: &MemberSettings,
 ) -> Result<(), Stopped> {
     let mut members = handle.members().await?;
     members.retain(|member| !member.ours && member.state.is_alive());
     if members.is_empty() {
         return Ok(());
     }
-    let seeds = member::resolve(seeds, &RetryLog::default()).await;
+    let seeds = member::resolve(settings, &RetryLog::default()).await;
     let mut answers: FuturesUnordered<_> = members
         .into_iter()
         .filter(|member| seeds.contains(&member.addr))
         .take(ASKED_MAX)
         .map(|member| {
-            weft_controller::detect_firewall(
-                &controller.reachability,
-                handle,
-                member.node,
-                member.addr,
-            )
+            weft_cluster::detect_firewall(&cluster.reachability, handle, member.node, member.addr)
         })
         .collect();
     while answers.next().await.transpose()? == Some(false) {}
@@ -126,14 +120,14 @@ async fn detect_firewall(
 
 async fn obstacle(
     handle: &Handle,
-    controller: &Controller,
+    cluster: &Cluster,
     has_wireguard: bool,
 ) -> Result<Option<String>, Stopped> {
     let Some((member, address)) = handle.live_member(0).await? else {
         return Ok(None);
     };
     handle.check_path(member).await?;
-    let answer = controller
+    let answer = cluster
         .reachability
         .check_reachability(member, address)
         .await;

@@ -1,11 +1,6 @@
 //! Initialisation of a cluster in a data directory, before any node runs.
 
-use std::{
-    io::{self, Write},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,19 +15,14 @@ use weft_raft::{
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{
     clock,
-    trust::{Ca, CertifiedName, Credentials, JoinToken, NodeKey, VALID_FOR},
+    trust::{Ca, CertifiedName, Credentials, JoinToken, NodeKey},
 };
 
 use super::DaemonError;
-use crate::config::Config;
+use crate::{MemberSettings, write_secret};
 
 /// Target number of Raft voters.
 pub(crate) const VOTERS: usize = 3;
-
-/// Returns the lifetime of certificates that this node issues.
-pub fn certificate_lifetime(config: &Config) -> Duration {
-    config.certificate_life.map_or(VALID_FOR, |life| life.0)
-}
 
 /// Opens the data file on a blocking thread.
 pub async fn open(directory: &Path) -> Result<Store, DaemonError> {
@@ -91,11 +81,11 @@ pub async fn init_cluster(
 #[doc(hidden)]
 pub fn ignore_configured_token(
     store: &Store,
-    config: &Config,
+    settings: &MemberSettings,
     identity: &mut NodeIdentity,
 ) -> Result<(), DaemonError> {
-    let configured = config.token.as_ref();
-    let Some(token) = configured.and_then(|token| token.0.parse::<JoinToken>().ok()) else {
+    let configured = settings.token.as_ref();
+    let Some(token) = configured.and_then(|token| token.parse::<JoinToken>().ok()) else {
         return Ok(());
     };
     let mut credentials =
@@ -177,27 +167,19 @@ pub fn write_token_or_clear(
 }
 
 /// Writes the token atomically to a file that only its owner can read.
-pub(crate) fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonError> {
+pub fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonError> {
     let what = |error| anyhow::anyhow!("cannot write the token to {}: {error}", path.display());
     Ok(write_secret(path, format!("{token}\n").as_bytes()).map_err(what)?)
 }
 
-/// Replaces a file atomically with one that only its owner can read.
-pub fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
-    let directory = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty());
-    let mut file = tempfile::NamedTempFile::new_in(directory.unwrap_or(Path::new(".")))?;
-    file.write_all(content)?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
-    use weft_api::http::pools::to_default_pools;
+    use weft_core::{
+        ipam::{DefaultPools, SubnetPool},
+        model::Prefix,
+    };
     use weft_raft::Recovery;
+    use weft_transport::trust::VALID_FOR;
 
     use super::*;
 
@@ -225,7 +207,11 @@ mod tests {
     async fn cluster_is_initialised_with_the_requested_default_pools() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path()).await.unwrap();
-        let pools = to_default_pools(&["base=10.10.0.0/16,size=24".parse().unwrap()]);
+        let (base, length) = (Prefix("10.10.0.0/16".parse().unwrap()), 24);
+        let pools = DefaultPools {
+            global: vec![SubnetPool { base, length }],
+            ..DefaultPools::default()
+        };
 
         let (identity, _token) = init_cluster(
             &store,

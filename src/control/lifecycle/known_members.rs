@@ -8,7 +8,7 @@ use weft_agent::{
     search::{KnownMembers, set_address},
     tables::Reply,
 };
-use weft_api::http::types::{Code, Failure};
+use weft_cluster::{Code, Failure};
 use weft_core::{membership::MemberUpdate, model::NodeId, wire::codec};
 use weft_store::{Store, StoreError};
 use weft_transport::Handle;
@@ -26,13 +26,31 @@ pub(super) fn remembered(store: &Store) -> Result<Vec<MemberUpdate>, StoreError>
     }))
 }
 
-/// Passes the stored member list to the node.
+/// Passes the stored member list to the node. With a shared secret, most members of the last run may be gone for good, so it returns
+/// them for the search.
 pub(super) async fn restore(
     handle: &Handle,
-    remembered: Vec<MemberUpdate>,
-) -> Result<(), DaemonError> {
-    let recalled = handle.apply_members(remembered).await;
-    Ok(recalled.map_err(anyhow::Error::from)?)
+    store: &Store,
+    own: NodeId,
+    mut remembered: Vec<MemberUpdate>,
+) -> Result<Option<Vec<MemberUpdate>>, DaemonError> {
+    if !store.has_shared_secret()? {
+        handle
+            .apply_members(remembered)
+            .await
+            .map_err(anyhow::Error::from)?;
+        return Ok(None);
+    }
+    if store.founding().id().is_some() {
+        // These are registered, and may have containers although their daemon is away.
+        let with_disk = remembered
+            .iter()
+            .filter(|member| !member.identity.node.is_ephemeral());
+        let applied = handle.apply_members(with_disk.copied().collect()).await;
+        applied.map_err(anyhow::Error::from)?;
+    }
+    remembered.retain(|other| other.identity.node != own);
+    Ok(Some(remembered))
 }
 
 /// Returns the error of a node that was removed from the cluster.

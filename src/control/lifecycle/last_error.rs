@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use weft_api::http::types::Code;
+use weft_cluster::Code;
 
 use super::DaemonError;
 
@@ -15,7 +15,7 @@ pub fn read(data: &Path) -> Option<String> {
 }
 
 /// Stores an error if the next start would have it too.
-pub(super) fn record(data: Option<&Path>, error: &DaemonError) {
+pub fn record(data: Option<&Path>, error: &DaemonError) {
     let lasting = [
         Code::Removed,
         Code::NameTaken,
@@ -27,7 +27,7 @@ pub(super) fn record(data: Option<&Path>, error: &DaemonError) {
     }
 }
 
-pub(super) fn write(data: Option<&Path>, reason: &str) {
+pub fn write(data: Option<&Path>, reason: &str) {
     if let Some(data) = data
         && let Err(error) = fs::write(data.join(FILE), reason)
     {
@@ -35,7 +35,7 @@ pub(super) fn write(data: Option<&Path>, reason: &str) {
     }
 }
 
-pub(super) fn clear(data: &Path) {
+pub fn clear(data: &Path) {
     // It is usually missing.
     let _ = fs::remove_file(data.join(FILE));
 }

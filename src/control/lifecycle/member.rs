@@ -10,11 +10,8 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_agent::search;
-use weft_api::http::{
-    paths::refusal_code,
-    types::{Code, Failure},
-};
+use weft_agent::{address::OwnAddress, search};
+use weft_cluster::{Code, Failure, refusal_code};
 use weft_core::{
     membership::MemberUpdate,
     model::NodeId,
@@ -31,13 +28,8 @@ use weft_transport::{
 use zeroize::Zeroizing;
 
 use crate::{
-    DaemonError,
-    config::{Config, DataplaneMode, Seed, read_text},
-    control::StartProgress,
-    founding,
-    host::{DaemonHost, host_ports},
-    last_error,
-    paths::{addresses, first_contact::WITHOUT_TUNNEL},
+    DaemonError, MemberSettings, StartProgress, addresses, first_contact::WITHOUT_TUNNEL, founding,
+    last_error, read_text,
 };
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
@@ -53,55 +45,55 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This node as a member of its cluster.
 #[derive(Debug)]
-pub(super) struct LocalMember {
+pub struct LocalMember {
     /// The identity on disk.
-    pub(super) identity: NodeIdentity,
+    pub identity: NodeIdentity,
     /// Certificate and private key.
     pub(super) credentials: Credentials,
 }
 
 impl LocalMember {
     /// Loads the identity of this node. If there is none, initialises or joins a cluster.
-    pub(super) async fn find(
-        config: &Config,
+    pub async fn find(
+        settings: &MemberSettings,
         store: &Store,
         sockets: &Sockets,
         may_found: bool,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
-        crate::secret_member::check_has_no_secret(config, store)?;
+        crate::secret_member::check_has_no_secret(settings, store)?;
         let identity = match store.identity()? {
             Some(identity) => {
-                log_ignored_name(config, &identity);
+                log_ignored_name(settings, &identity);
                 let node = StoredIdentity {
                     credentials: credentials(&identity)?,
                     identity,
                 };
-                match token_to_join_again(config, &node)? {
+                match token_to_join_again(settings, &node)? {
                     Some(token) => {
-                        progress.begin_wait(joining(config));
-                        node.join_again(config, store, (sockets.addr, token))
+                        progress.begin_wait(joining(settings));
+                        node.join_again(settings, store, (sockets.addr, token))
                             .await?
                     }
                     None => node.identity,
                 }
             }
             None if may_found => {
-                let terms = (founding::certificate_lifetime(config), Vec::new());
+                let terms = (settings.lifetimes.certificate, Vec::new());
                 let (mut identity, token) =
-                    founding::init_cluster(store, config.name.clone(), terms).await?;
-                founding::ignore_configured_token(store, config, &mut identity)?;
+                    founding::init_cluster(store, settings.name.clone(), terms).await?;
+                founding::ignore_configured_token(store, settings, &mut identity)?;
                 tracing::info!(cluster = %identity.cluster, "initialised a new cluster");
-                founding::write_token_or_clear(store, config.token_file.as_deref(), &token)?;
+                founding::write_token_or_clear(store, settings.token_file.as_deref(), &token)?;
                 identity
             }
-            None if may_join(config) => {
-                let joined = join_through(config, store, sockets, progress).await;
+            None if may_join(settings) => {
+                let joined = join_through(settings, store, sockets, progress).await;
                 joined
                     .inspect_err(|error| last_error::write(store.directory(), &error.to_string()))?
             }
             None => {
-                let error = no_cluster_error(config);
+                let error = no_cluster_error(settings);
                 if store.left()?.is_none() {
                     last_error::write(store.directory(), &error.to_string());
                 }
@@ -117,13 +109,13 @@ impl LocalMember {
 }
 
 /// Returns whether the settings make a node without a cluster join one, or wait for an invitation.
-pub(super) fn may_join(config: &Config) -> bool {
-    !config.join.is_empty() || config.token.is_some() || config.token_file.is_some()
+pub fn may_join(settings: &MemberSettings) -> bool {
+    !settings.address.seeds.is_empty() || settings.token.is_some() || settings.token_file.is_some()
 }
 
 /// Returns an error if this node has left its cluster, and the settings would make it join or initialise one now. Otherwise a
 /// restart of the host or of the service would undo `weft leave`.
-pub(super) fn refuse_return(config: &Config, store: &Store) -> Result<(), DaemonError> {
+pub fn refuse_return(settings: &MemberSettings, store: &Store) -> Result<(), DaemonError> {
     let None = store.identity()? else {
         return Ok(());
     };
@@ -132,15 +124,15 @@ pub(super) fn refuse_return(config: &Config, store: &Store) -> Result<(), Daemon
     };
     let message = format!(
         "this node has left cluster {cluster}, and does not join again by itself. To use it again, delete {} and start the service, or run `weft init`, or `weft up --join HOST:PORT --token TOKEN`, or `weft up --secret-file FILE`",
-        config.data_dir.display()
+        settings.data_dir.display()
     );
     Err(Failure::new(Code::Removed, message).into())
 }
 
-fn no_cluster_error(config: &Config) -> DaemonError {
+fn no_cluster_error(settings: &MemberSettings) -> DaemonError {
     DaemonError::Usage(format!(
         "{} does not belong to a cluster yet. To initialise one: weft up --init. To join one: weft up --join HOST:PORT --token TOKEN (`weft token` on a member shows the token). For a cluster of equal nodes: weft up --secret-file FILE --join HOST",
-        config.data_dir.display()
+        settings.data_dir.display()
     ))
 }
 
@@ -150,10 +142,10 @@ fn credentials(identity: &NodeIdentity) -> Result<Credentials, DaemonError> {
     })
 }
 
-pub(super) fn log_ignored_name(config: &Config, identity: &NodeIdentity) {
-    if config.is_name_chosen && identity.name != config.name {
+pub(super) fn log_ignored_name(settings: &MemberSettings, identity: &NodeIdentity) {
+    if settings.is_name_chosen && identity.name != settings.name {
         tracing::warn!(
-            name = %identity.name, asked = %config.name,
+            name = %identity.name, asked = %settings.name,
             "--name is ignored: a node keeps the name with which it joined"
         );
     }
@@ -188,12 +180,12 @@ impl StoredIdentity {
     /// Requests a new certificate for the same identity and key. If that fails, the node keeps its old one.
     async fn join_again(
         self,
-        config: &Config,
+        settings: &MemberSettings,
         store: &Store,
         (listening, token): (SocketAddr, JoinToken),
     ) -> Result<NodeIdentity, DaemonError> {
-        let newcomer = returning(&self.identity, advertised(config, listening))?;
-        let seeds = resolve(&config.join, &RetryLog::default()).await;
+        let newcomer = returning(&self.identity, advertised(settings, listening))?;
+        let seeds = resolve(settings, &RetryLog::default()).await;
         let joined = join::join(&seeds, &token, &newcomer, LOG_EVERY, &mut clock::entropy()).await;
         match joined {
             Ok(mut admission) => {
@@ -203,7 +195,7 @@ impl StoredIdentity {
             }
             // Neither this node nor the members at the seeds know the CA of the token.
             Err(JoinError::ForeignSeed { .. }) if !self.trusts_token_ca(&token) => {
-                Err(foreign_token(config, &self.identity))
+                Err(foreign_token(settings, &self.identity))
             }
             // All nodes may have been down until their certificates expired: voters then renew their own.
             Err(error) if self.has_expired() => {
@@ -233,12 +225,12 @@ pub(super) fn returning(
 /// Returns the token to join again with. That is needed if the certificate has expired, or if the token belongs to an unknown CA: the
 /// node may have missed a CA rotation. The token of another cluster is always rejected, and one of a previous CA is ignored.
 fn token_to_join_again(
-    config: &Config,
+    settings: &MemberSettings,
     node: &StoredIdentity,
 ) -> Result<Option<JoinToken>, DaemonError> {
-    let token = match &config.token {
-        Some(token) => Some(parse_token(&token.0)?),
-        None => (config.token_file.as_ref())
+    let token = match &settings.token {
+        Some(token) => Some(parse_token(token)?),
+        None => (settings.token_file.as_ref())
             .filter(|_| node.has_expired())
             .and_then(|path| read_text(path).ok()?.parse().ok()),
     };
@@ -252,17 +244,17 @@ fn token_to_join_again(
         return Ok(None);
     }
     let is_known = node.trusts_token_ca(&token);
-    if !is_known && config.join.is_empty() {
-        return Err(foreign_token(config, &node.identity));
+    if !is_known && settings.address.seeds.is_empty() {
+        return Err(foreign_token(settings, &node.identity));
     }
-    let joins_again = (node.has_expired() || !is_known) && !config.join.is_empty();
+    let joins_again = (node.has_expired() || !is_known) && !settings.address.seeds.is_empty();
     Ok(Some(token).filter(|_| joins_again))
 }
 
-fn foreign_token(config: &Config, identity: &NodeIdentity) -> DaemonError {
+fn foreign_token(settings: &MemberSettings, identity: &NodeIdentity) -> DaemonError {
     let message = format!(
         "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA. To stay in this cluster, remove the settings `token` and `join`, or pass --join and the token that `weft token` shows on a member. To join the other one, start without them and run `weft leave` first, or choose another --data-dir",
-        config.data_dir.display(),
+        settings.data_dir.display(),
         identity.cluster
     );
     Failure::new(Code::Founded, message).into()
@@ -274,11 +266,14 @@ fn parse_token(text: &str) -> Result<JoinToken, DaemonError> {
 }
 
 /// Returns the configured token, or waits for the token file and reads it.
-async fn token(config: &Config, progress: &StartProgress) -> Result<JoinToken, DaemonError> {
-    if let Some(token) = &config.token {
-        return parse_token(&token.0);
+async fn token(
+    settings: &MemberSettings,
+    progress: &StartProgress,
+) -> Result<JoinToken, DaemonError> {
+    if let Some(token) = &settings.token {
+        return parse_token(token);
     }
-    let Some(path) = &config.token_file else {
+    let Some(path) = &settings.token_file else {
         return Err(DaemonError::Usage(
             "joining needs a token: pass the one that `weft token` shows on a member with --token or --token-file. In a cluster with a secret, pass --secret-file".to_owned(),
         ));
@@ -301,14 +296,19 @@ async fn token(config: &Config, progress: &StartProgress) -> Result<JoinToken, D
     }
 }
 
-fn joining(config: &Config) -> String {
-    let seeds: Vec<String> = config.join.iter().map(Seed::to_string).collect();
+fn joining(settings: &MemberSettings) -> String {
+    let seeds: Vec<String> = settings
+        .address
+        .seeds
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     format!("joining through {}", seeds.join(", "))
 }
 
 /// Joins through the seeds, or without any through the first member that invites this node.
 async fn join_through(
-    config: &Config,
+    settings: &MemberSettings,
     store: &Store,
     sockets: &Sockets,
     progress: &StartProgress,
@@ -316,17 +316,17 @@ async fn join_through(
     if let Some(data_dir) = store.directory() {
         last_error::clear(data_dir);
     }
-    let token = token(config, progress).await?;
+    let token = token(settings, progress).await?;
     let (node, key) = newcomer_id(store.directory())?;
     let newcomer = JoiningNode {
         node,
-        name: config.name.clone(),
-        listen: advertised(config, sockets.addr),
+        name: settings.name.clone(),
+        listen: advertised(settings, sockets.addr),
         member_of: None,
-        replaces: config.replace,
+        replaces: settings.replace,
         key,
     };
-    let admission = if config.join.is_empty() {
+    let admission = if settings.address.seeds.is_empty() {
         let port = sockets.addr.port();
         let log = progress.begin_wait("waiting for `weft node add` on a member".to_owned());
         tracing::info!(
@@ -336,7 +336,7 @@ async fn join_through(
         let joined = join::until_invited(&sockets.tcp, &newcomer, &token, &log).await;
         joined.map_err(|error| refused(&error))?
     } else {
-        let admission = join_seeds(config, &newcomer, &token, progress).await?;
+        let admission = join_seeds(settings, &newcomer, &token, progress).await?;
         if let Some(data_dir) = store.directory() {
             store_seed(data_dir, &admission).await?;
         }
@@ -358,17 +358,17 @@ async fn join_through(
 
 /// Retries until the join succeeds or is rejected.
 async fn join_seeds(
-    config: &Config,
+    settings: &MemberSettings,
     newcomer: &JoiningNode,
     token: &JoinToken,
     progress: &StartProgress,
 ) -> Result<Admission, DaemonError> {
-    let log = progress.begin_wait(joining(config));
+    let log = progress.begin_wait(joining(settings));
     let mut rng = clock::entropy();
     let started = Instant::now();
-    let name_free_within = NAME_FREE_WITHIN.max(config.membership.suspect_for * 4);
+    let name_free_within = NAME_FREE_WITHIN.max(settings.membership.suspect_for * 4);
     loop {
-        let seeds = resolve(&config.join, &log).await;
+        let seeds = resolve(settings, &log).await;
         let joined = join::join_logged(&seeds, (newcomer, token), LOG_EVERY, &mut rng, &log);
         match joined.await {
             Ok(admission) => return Ok(admission),
@@ -392,9 +392,7 @@ async fn join_seeds(
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
             // The cause that the member names would not help a node that has no tunnels itself.
-            Err(JoinError::Refused(refusal))
-                if refusal.is_behind_nat() && config.dataplane == Some(DataplaneMode::None) =>
-            {
+            Err(JoinError::Refused(refusal)) if refusal.is_behind_nat() && !settings.may_tunnel => {
                 let message = format!("this host is behind NAT, and {WITHOUT_TUNNEL}");
                 return Err(Failure::new(refusal_code(&refusal), message).into());
             }
@@ -454,13 +452,8 @@ fn refused(error: &JoinError) -> DaemonError {
 }
 
 /// Returns the addresses of the seeds: see [`search::resolve`].
-pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
-    search::resolve(&DaemonHost, &host_ports(seeds), log).await
-}
-
-/// Returns the addresses of a host.
-pub async fn lookup_seed(seed: &Seed) -> io::Result<Vec<SocketAddr>> {
-    search::lookup_seed(&DaemonHost, &seed.host_port()).await
+pub(super) async fn resolve(settings: &MemberSettings, log: &RetryLog) -> Vec<SocketAddr> {
+    search::resolve(&*settings.address.host, &settings.address.seeds, log).await
 }
 
 fn id_file(data_dir: &Path) -> PathBuf {
@@ -495,16 +488,18 @@ fn newcomer_id(data_dir: Option<&Path>) -> Result<(NodeId, NodeKey), DaemonError
 }
 
 /// Returns the address to advertise. If it is unspecified, the seed replaces it with the source address of the connection.
-fn advertised(config: &Config, listening: SocketAddr) -> SocketAddr {
-    match config.advertise {
-        Some(advertise) => advertise.with_port(listening.port()),
-        None => listening,
+fn advertised(settings: &MemberSettings, listening: SocketAddr) -> SocketAddr {
+    match settings.address.advertise {
+        Some(OwnAddress::Fixed { ip, port }) => {
+            SocketAddr::new(ip, port.unwrap_or(listening.port()))
+        }
+        Some(OwnAddress::Name(_)) | None => listening,
     }
 }
 
 /// Lets a node without a data directory start with a new id after its removal. Returns `false` if it has endpoints, which have lost
 /// their addresses.
-pub(crate) fn renew_id(store: &Store) -> Result<bool, DaemonError> {
+pub fn renew_id(store: &Store) -> Result<bool, DaemonError> {
     if !store.endpoints()?.is_empty() {
         return Ok(false);
     }

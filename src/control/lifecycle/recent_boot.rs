@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use weft_core::model::Boot;
 
-use crate::{boot_check::AHEAD_MAX, config::read_text, founding::write_secret};
+use crate::{boot_check::AHEAD_MAX, read_text, write_secret};
 
 /// Returns `None` if the number is unknown, or from a clock that was ahead. It may belong to another node.
 pub(super) fn read(socket: &Path, unix_seconds: u64) -> Option<Boot> {

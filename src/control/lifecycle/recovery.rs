@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Context;
 use rand::RngExt;
-use weft_controller::Backup;
+use weft_cluster::Backup;
 use weft_core::{
     allocator::{NodeAdmission, TokenSecret},
     membership::MemberUpdate,

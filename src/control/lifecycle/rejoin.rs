@@ -7,17 +7,14 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::Context;
 use tokio::time::sleep;
-use weft_controller::Controller;
+use weft_cluster::Cluster;
 use weft_store::Store;
 use weft_transport::{
     RetryLog, clock,
     join::{self, JoinError},
 };
 
-use crate::{
-    config::{Config, read_text},
-    member,
-};
+use crate::{MemberSettings, member, read_text};
 
 /// Limit of a pause before the expiry. The clock may jump meanwhile.
 const CHECK_EVERY: Duration = Duration::from_mins(1);
@@ -27,19 +24,19 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
 pub(crate) async fn when_expired(
-    controller: Controller,
+    cluster: Cluster,
     store: Store,
-    config: Config,
+    settings: MemberSettings,
     advertised: SocketAddr,
 ) {
     let log = RetryLog::default();
     let mut pause = RETRY_AFTER;
     loop {
-        let left = controller.trust.certificates.time_left();
+        let left = cluster.trust.certificates.time_left();
         let mut is_refused = false;
         if left.is_zero()
-            && !controller.trust.certificates.holds_authority()
-            && let Err(error) = join_again(&controller, &store, &config, advertised, &log).await
+            && !cluster.trust.certificates.holds_authority()
+            && let Err(error) = join_again(&cluster, &store, &settings, advertised, &log).await
         {
             is_refused = !is_unanswered(&error);
             if log.is_new(&error) {
@@ -62,32 +59,32 @@ fn is_unanswered(error: &anyhow::Error) -> bool {
 
 /// Tries once for a node that starts. Returns whether it has joined, or may do so later: it has a token that no member has refused.
 pub(crate) async fn may_succeed(
-    controller: &Controller,
+    cluster: &Cluster,
     store: &Store,
-    config: &Config,
+    settings: &MemberSettings,
     advertised: SocketAddr,
 ) -> bool {
-    let joined = join_again(controller, store, config, advertised, &RetryLog::default()).await;
+    let joined = join_again(cluster, store, settings, advertised, &RetryLog::default()).await;
     joined.map_or_else(|error| is_unanswered(&error), |()| true)
 }
 
 async fn join_again(
-    controller: &Controller,
+    cluster: &Cluster,
     store: &Store,
-    config: &Config,
+    settings: &MemberSettings,
     advertised: SocketAddr,
     log: &RetryLog,
 ) -> anyhow::Result<()> {
-    let token = match (&config.token, &config.token_file) {
-        (Some(token), _) => token.0.parse()?,
+    let token = match (&settings.token, &settings.token_file) {
+        (Some(token), _) => token.parse()?,
         (None, Some(path)) => read_text(path)?.parse()?,
         (None, None) => anyhow::bail!("it has no setting `token`"),
     };
     let identity = store.identity()?.context("it has left its cluster")?;
     let newcomer = member::returning(&identity, advertised)?;
     // The members that it knows also serve if the seeds are gone.
-    let mut seeds = member::resolve(&config.join, log).await;
-    for named in controller.members.list().await? {
+    let mut seeds = member::resolve(settings, log).await;
+    for named in cluster.members.list().await? {
         let member = named.member;
         if !member.ours && member.state.is_alive() && seeds.len() < member::ADDED_SEEDS_MAX {
             seeds.extend((!seeds.contains(&member.addr)).then_some(member.addr));
@@ -96,7 +93,7 @@ async fn join_again(
     let mut rng = clock::entropy();
     let joined = join::join_logged(&seeds, (&newcomer, &token), JOINED_WITHIN, &mut rng, log);
     let admission = joined.await?;
-    (controller.trust.certificates)
+    (cluster.trust.certificates)
         .replace(&admission.credentials)
         .await?;
     tracing::info!(through = %admission.seed, "joined again, with a new certificate");

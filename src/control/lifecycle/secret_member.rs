@@ -1,28 +1,26 @@
 //! Identity of a node in a cluster with a shared secret. No other node admits it.
 
-use weft_api::http::types::{Code, Failure};
+use weft_cluster::{Code, Failure};
 use weft_core::{model::NodeId, wire::keyring::CommittedKeyring};
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{clock, trust::SharedSecrets};
 
 use crate::{
-    DaemonError,
-    config::Config,
-    known_members,
+    DaemonError, MemberSettings, known_members,
     member::{LocalMember, log_ignored_name},
 };
 
 impl LocalMember {
     /// Loads or creates the id of this node. Its keys are derived again at each start, because the secret may be another one.
-    pub(super) fn with_secret(
-        config: &Config,
+    pub fn with_secret(
+        settings: &MemberSettings,
         store: &Store,
         secrets: &SharedSecrets,
     ) -> Result<Self, DaemonError> {
         let stored = store.identity()?;
         if let Some(identity) = &stored {
-            check_cluster(config, store, identity, secrets)?;
-            log_ignored_name(config, identity);
+            check_cluster(settings, store, identity, secrets)?;
+            log_ignored_name(settings, identity);
         } else if store.directory().is_some() {
             // An interrupted leave may have left data of another cluster.
             store.clear()?;
@@ -34,7 +32,7 @@ impl LocalMember {
         let credentials = secrets.credentials(node).map_err(anyhow::Error::from)?;
         let identity = NodeIdentity {
             node,
-            name: stored.map_or_else(|| config.name.clone(), |identity| identity.name),
+            name: stored.map_or_else(|| settings.name.clone(), |identity| identity.name),
             cluster: secrets.cluster(),
             credentials: credentials.to_bytes(),
             ring: CommittedKeyring {
@@ -51,10 +49,13 @@ impl LocalMember {
 }
 
 /// Refuses a start without the secret.
-pub(super) fn check_has_no_secret(config: &Config, store: &Store) -> Result<(), DaemonError> {
+pub(super) fn check_has_no_secret(
+    settings: &MemberSettings,
+    store: &Store,
+) -> Result<(), DaemonError> {
     if store.has_shared_secret()? {
         return Err(other_cluster(
-            config,
+            settings,
             "a cluster with a secret: start the node with that secret",
         ));
     }
@@ -62,14 +63,14 @@ pub(super) fn check_has_no_secret(config: &Config, store: &Store) -> Result<(), 
 }
 
 fn check_cluster(
-    config: &Config,
+    settings: &MemberSettings,
     store: &Store,
     identity: &NodeIdentity,
     secrets: &SharedSecrets,
 ) -> Result<(), DaemonError> {
     if !store.has_shared_secret()? {
         return Err(other_cluster(
-            config,
+            settings,
             "a cluster with join tokens: start the node without a secret",
         ));
     }
@@ -80,17 +81,17 @@ fn check_cluster(
     if identity.cluster != secrets.cluster() && (has_met_members || store.founding().id().is_some())
     {
         return Err(other_cluster(
-            config,
+            settings,
             "a cluster with another name: start the node with its former setting `cluster`",
         ));
     }
     Ok(())
 }
 
-fn other_cluster(config: &Config, cluster: &str) -> DaemonError {
+fn other_cluster(settings: &MemberSettings, cluster: &str) -> DaemonError {
     let message = format!(
         "{} belongs to {cluster}, or choose another --data-dir",
-        config.data_dir.display()
+        settings.data_dir.display()
     );
     Failure::new(Code::Founded, message).into()
 }

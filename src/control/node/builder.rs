@@ -8,16 +8,14 @@ use std::{
 };
 
 use tokio::sync::watch;
-use weft_daemon::{
-    DaemonHost,
-    config::{
-        Config, DataplaneMode, DockerMode, HostDefaults, Layer, Listen, SecretLayer, SecretSetting,
-        Seed,
-    },
-    embedded::{Embedding, RegisterDriver},
-};
+use weft_core::model::{Labels, Name};
 use weft_driver::{Driver, IpamDriver, NetworkAllocator, Origin};
 use weft_gossip::extension::{Call, RunNode, unique_name};
+use weft_lifecycle::{
+    MemberSettings,
+    embedded::{Embedding, RegisterDriver, StartExtended},
+};
+use weft_transport::trust::{DEFAULT_CLUSTER, SharedSecrets};
 
 use crate::{
     Error, Node,
@@ -38,22 +36,38 @@ use crate::{
 #[must_use]
 pub struct NodeBuilder {
     common: weft_gossip::NodeBuilder,
-    /// The settings that a light node lacks.
-    layer: Layer,
+    token: Option<String>,
+    data_dir: Option<PathBuf>,
+    replace: bool,
     drivers: Vec<RegisterDriver>,
+    /// `None` for a node without the container network.
+    start_extended: Option<StartExtended>,
 }
 
 impl NodeBuilder {
     pub(crate) fn new() -> Self {
-        Self {
-            common: weft_gossip::NodeBuilder::on(Arc::new(DaemonHost)),
-            layer: Layer {
-                dataplane: Some(DataplaneMode::None),
-                docker: Some(DockerMode::Off),
-                ..Layer::default()
-            },
+        let builder = Self {
+            common: weft_gossip::Node::builder(),
+            token: None,
+            data_dir: None,
+            replace: false,
             drivers: Vec::new(),
-        }
+            start_extended: None,
+        };
+        #[cfg(feature = "control-socket")]
+        let builder = Self {
+            common: weft_gossip::NodeBuilder::on(Arc::new(weft_daemon::DaemonHost)),
+            start_extended: Some(weft_daemon::embedded::with_container_network(None)),
+            ..builder
+        };
+        builder
+    }
+
+    /// Starts the node as a build without the feature `control-socket` does. Tests share their features with the daemon.
+    #[doc(hidden)]
+    pub fn without_container_network(mut self) -> Self {
+        self.start_extended = None;
+        self
     }
 
     /// See [`weft_gossip::NodeBuilder::name`]. A node with a data directory keeps its first name.
@@ -104,27 +118,30 @@ impl NodeBuilder {
     /// Joins through the member at `HOST:PORT`, with the [token](Node::token) of its cluster. Each call adds a seed. Without a seed or
     /// a secret, the node founds a cluster.
     pub fn join(mut self, seed: impl Display, token: impl Display) -> Self {
-        self.layer.token = Some(SecretSetting(token.to_string()));
+        self.token = Some(token.to_string());
         self.with(|common| common.seed_as("join", seed))
     }
 
     /// Stores the identity, the entries and the endpoints in a directory, so that the node returns with them. Without one, each start is
     /// a new member, which the cluster removes after its end.
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.layer.data_dir = Some(directory.into());
+        self.data_dir = Some(directory.into());
         self
     }
 
     /// Lets a node with a new, empty [data directory](Self::data_dir) take over its [name](Self::name), as after the loss of a volume. The
     /// cluster removes the member that has the name, unless that one still runs. A node that has its data ignores this setting.
     pub fn replace(mut self, replaces: bool) -> Self {
-        self.layer.replace = Some(replaces);
+        self.replace = replaces;
         self
     }
 
-    /// Serves the HTTP API on a Unix socket, for `weft --socket PATH` and `curl`.
+    /// Serves the HTTP API on a Unix socket, for `weft --socket PATH` and `curl`. It needs the default feature `control-socket`.
+    #[cfg(feature = "control-socket")]
     pub fn control_socket(mut self, path: impl Into<PathBuf>) -> Self {
-        self.layer.socket = Some(path.into());
+        self.start_extended = Some(weft_daemon::embedded::with_container_network(Some(
+            path.into(),
+        )));
         self
     }
 
@@ -168,47 +185,58 @@ impl NodeBuilder {
     /// - [`Removed`](crate::ErrorKind::Removed) if the cluster has removed the node.
     /// - [`TimedOut`](crate::ErrorKind::TimedOut) if no member admits it in time.
     pub async fn start(self) -> Result<Node, Error> {
-        Ok(Node(self.start_daemon()?.await?))
+        Ok(Node(self.start_member()?.await?))
     }
 
-    fn start_daemon(self) -> Result<Call<weft_gossip::Node>, Error> {
+    fn start_member(self) -> Result<Call<weft_gossip::Node>, Error> {
+        let host = self.common.host();
         let common = self.common.into_settings()?;
-        let has_data_dir = self.layer.data_dir.is_some();
-        let has_socket = self.layer.socket.is_some();
-        let layer = Layer {
-            name: common.name,
-            listen: common.listen.map(Listen),
-            advertise_setting: common.advertise.map(Into::into),
-            join: Some(common.seeds.into_iter().map(Seed::of).collect()),
-            label: Some(common.labels),
-            profile: common.profile,
-            ..self.layer
-        };
-        let host = HostDefaults {
-            name: unique_name(&DaemonHost)?.to_string(),
-            ..HostDefaults::default()
-        };
-        let config = Config::resolve(layer, &host).map_err(Error::invalid)?;
-        let secret = SecretLayer {
-            secret: common.secret.map(SecretSetting),
-            cluster: common.cluster,
-            ..SecretLayer::default()
+        let cluster = common.cluster.as_ref().map(Name::as_str);
+        let secrets = match (&common.secret, &self.token) {
+            (Some(_), Some(_)) => {
+                return Err(Error::invalid(
+                    "a node has either a secret or a join token: remove one of these settings",
+                ));
+            }
+            (Some(secret), None) => Some(
+                SharedSecrets::parse(secret, cluster.unwrap_or(DEFAULT_CLUSTER))
+                    .map_err(Error::invalid)?,
+            ),
+            (None, _) if cluster.is_some() => {
+                return Err(Error::invalid(
+                    "only a cluster with a secret has a name: set a secret, or remove the setting `cluster`",
+                ));
+            }
+            (None, None) if !common.seeds.is_empty() => {
+                return Err(Error::invalid("a seed needs the `secret` of its cluster"));
+            }
+            (None, _) => None,
         };
         let embedding = Embedding {
-            has_data_dir,
-            has_socket,
+            has_data_dir: self.data_dir.is_some(),
             join_timeout: common.join_timeout,
             drivers: self.drivers,
-            secrets: secret.resolve(&config, false).map_err(of_daemon)?,
+            secrets,
             seeds: watch::Sender::default(),
+            start_extended: self.start_extended,
         };
-        if !config.join.is_empty() && config.token.is_none() && embedding.secrets.is_none() {
-            return Err(Error::invalid("a seed needs the `secret` of its cluster"));
-        }
+        let is_name_chosen = common.name.is_some();
+        let name = common.name.map_or_else(|| unique_name(&*host), Ok)?;
+        let mut settings = MemberSettings {
+            is_name_chosen,
+            labels: Labels::new(common.labels).map_err(Error::invalid)?,
+            data_dir: self.data_dir.unwrap_or_default(),
+            replace: self.replace,
+            token: self.token,
+            ..MemberSettings::new(name, common.profile.unwrap_or_default(), host)
+        };
+        settings.listen = common.listen.unwrap_or(settings.listen);
+        settings.address.advertise = common.advertise;
+        settings.address.seeds = common.seeds;
         let seeds = embedding.seeds.clone();
         let run: RunNode = Box::new(|state, stop| {
             Box::pin(async move {
-                let ended = embedding.run(config, &state, &stop).await;
+                let ended = embedding.run(settings, &state, &stop).await;
                 ended.map_err(|error| of_daemon(error).without_flags())
             })
         });

@@ -1,20 +1,16 @@
-//! Calls into the daemon that extends the node, and their errors.
+//! Calls into the member that extends the light node, and their errors.
 
 use std::{any::Any, error::Error as StdError};
 
 use weft_agent::AgentError;
-use weft_api::http::{
-    Exit, LocalApi,
-    types::{Code, Failure},
-};
-use weft_controller::ControllerError;
-use weft_daemon::{DaemonError, embedded::EmbeddedApi};
+use weft_cluster::{Cluster, Code, ControllerError, Exit, Failure};
 use weft_gossip::{
     Error, ErrorKind,
     extension::{Call, NodeRuntime},
 };
+use weft_lifecycle::{DaemonError, embedded::EmbeddedMember};
 
-/// The codes of the HTTP API that have a more exact kind than their exit code gives.
+/// The codes that have a more exact kind than their exit code gives.
 const EXACT_KINDS: [(Code, ErrorKind); 10] = [
     (Code::TooLarge, ErrorKind::TooLarge),
     (Code::NetworkExists, ErrorKind::AlreadyExists),
@@ -28,13 +24,13 @@ const EXACT_KINDS: [(Code, ErrorKind); 10] = [
     (Code::Removed, ErrorKind::Removed),
 ];
 
-/// The error of a call: one of the controller, of the API, or of this package.
+/// The error of a call: one of an operation, or of this package.
 pub(crate) type CallError = Box<dyn StdError + Send + Sync>;
 
-/// Runs one operation in the daemon.
+/// Runs one operation in the member.
 pub(crate) fn call<T, F>(
     runtime: &NodeRuntime,
-    work: impl FnOnce(LocalApi) -> F + Send + 'static,
+    work: impl FnOnce(Cluster) -> F + Send + 'static,
 ) -> Call<T>
 where
     T: Send + 'static,
@@ -45,12 +41,11 @@ where
             .extension
             .as_deref()
             .map(|extension| extension as &dyn Any);
-        let api = extension.and_then(|extension| extension.downcast_ref::<EmbeddedApi>());
-        let api = api
-            .expect("this package starts each node with the daemon")
-            .0
-            .clone();
-        work(api).await.map_err(AgentError::Extension)
+        let member = extension.and_then(|extension| extension.downcast_ref::<EmbeddedMember>());
+        let member = member.expect("this package starts each node as such a member");
+        work(member.cluster.clone())
+            .await
+            .map_err(AgentError::Extension)
     })
 }
 

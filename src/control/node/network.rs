@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc, time::Duration};
 
-use weft_api::http::LocalApi;
-use weft_controller::{
-    ControllerError, CreateIpam, CreateNetwork, EndpointState, EndpointView, SubnetRequest,
+use weft_cluster::{
+    Cluster, ControllerError, CreateIpam, CreateNetwork, EndpointState, EndpointView, SubnetRequest,
 };
 use weft_core::model::{Name, NetworkRecord, NodeId, Prefix};
 use weft_gossip::extension::{Call, NodeRuntime, replicated};
@@ -136,9 +135,9 @@ impl Network {
         let is_compared = options.is_some();
         let request = options.unwrap_or_default().into_request(Name::new(name)?)?;
         let shared = runtime.clone();
-        Ok(call(runtime, async move |api| {
-            api.controller().context.require_allocator().await?;
-            let record = find_or_create(&api, &request).await?;
+        Ok(call(runtime, async move |cluster| {
+            cluster.context.require_allocator().await?;
+            let record = find_or_create(&cluster, &request).await?;
             if is_compared && !request.is_fulfilled_by(&record) {
                 let message = format!(
                     "network {} exists already with other drivers, options or subnets",
@@ -215,30 +214,27 @@ impl Network {
     }
 
     fn join_endpoint(&self, name: Name) -> Call<Endpoint> {
-        self.call(async move |api, network| {
+        self.call(async move |cluster, network| {
             // The task also completes or reverts the join if the caller stops waiting.
             #[expect(
                 clippy::disallowed_methods,
                 reason = "it ends with the runtime of the node"
             )]
-            let joined = tokio::spawn(create_and_join(api, network, name)).await;
+            let joined = tokio::spawn(create_and_join(cluster, network, name)).await;
             Ok(Endpoint::of(&joined??))
         })
     }
 
     fn remove_endpoint(&self, name: String) -> Call<()> {
-        self.call(async move |api, network| {
-            Ok(api.controller().endpoints.remove(&network, &name).await?)
+        self.call(async move |cluster, network| {
+            Ok(cluster.endpoints.remove(&network, &name).await?)
         })
     }
 
     fn list_endpoints(&self) -> Call<Vec<Endpoint>> {
-        self.call(async |api, network| {
-            api.controller()
-                .context
-                .require_entries(Some(&network))
-                .await?;
-            let all = api.controller().endpoints.list(Some(&network)).await?;
+        self.call(async |cluster, network| {
+            cluster.context.require_entries(Some(&network)).await?;
+            let all = cluster.endpoints.list(Some(&network)).await?;
             let joined = all
                 .iter()
                 .filter(|view| view.state == EndpointState::Joined);
@@ -247,26 +243,26 @@ impl Network {
     }
 
     fn remove_network(&self) -> Call<()> {
-        self.call(async |api, network| Ok(api.controller().networks.remove(&network).await?))
+        self.call(async |cluster, network| Ok(cluster.networks.remove(&network).await?))
     }
 
     /// Runs an operation with the name of this network.
-    fn call<T, F>(&self, work: impl FnOnce(LocalApi, NetworkName) -> F + Send + 'static) -> Call<T>
+    fn call<T, F>(&self, work: impl FnOnce(Cluster, NetworkName) -> F + Send + 'static) -> Call<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, CallError>> + Send + 'static,
     {
         let name = self.name.clone();
-        call(&self.runtime, move |api| work(api, name))
+        call(&self.runtime, move |cluster| work(cluster, name))
     }
 }
 
 async fn create_and_join(
-    api: LocalApi,
+    cluster: Cluster,
     network: NetworkName,
     name: Name,
 ) -> Result<EndpointView, ControllerError> {
-    let endpoints = &api.controller().endpoints;
+    let endpoints = &cluster.endpoints;
     let is_new = match endpoints.create(&network, name.clone(), None).await {
         Err(ControllerError::EndpointExists { .. }) => false,
         created => created.map(|_| true)?,
@@ -279,12 +275,11 @@ async fn create_and_join(
 }
 
 async fn find_or_create(
-    api: &LocalApi,
+    cluster: &Cluster,
     request: &CreateNetwork,
 ) -> Result<NetworkRecord, ControllerError> {
     let find = || async {
-        let found = api
-            .controller()
+        let found = cluster
             .context
             .network_or_stored(request.name.as_str())
             .await?;
@@ -297,12 +292,9 @@ async fn find_or_create(
         Err(ControllerError::NoSuchNetwork(_)) => {}
         found => return found,
     }
-    match api.controller().networks.create(request.clone()).await {
+    match cluster.networks.create(request.clone()).await {
         Ok(_) | Err(ControllerError::NetworkExists(_)) => {
-            api.controller()
-                .context
-                .until_network_arrives(&request.name)
-                .await?;
+            cluster.context.until_network_arrives(&request.name).await?;
             find().await
         }
         Err(error) => Err(error),

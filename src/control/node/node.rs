@@ -2,6 +2,7 @@
 
 use std::{fmt, net::SocketAddr, ops::Deref};
 
+use weft_cluster::{AllocatorSettings, Failure};
 use weft_gossip::extension::Call;
 
 use crate::{
@@ -214,9 +215,7 @@ impl Node {
             return self.stop().await;
         }
         let is_only_member = self.members().await?.len() == 1;
-        self.request_leave(is_only_member)
-            .await
-            .map_err(Error::without_flags)?;
+        self.request_leave(is_only_member).await?;
         self.stopped().await
     }
 
@@ -230,28 +229,36 @@ impl Node {
     }
 
     fn request_token(&self) -> Call<String> {
-        call(self.0.runtime(), async |api| {
-            let token = api.controller().trust.joins.token(false);
+        call(self.0.runtime(), async |cluster| {
+            let token = cluster.trust.joins.token(false);
             Ok(token.await?.to_string())
         })
     }
 
     fn request_allocator(&self, force: bool) -> Call<()> {
-        call(self.0.runtime(), async move |api| {
-            Ok(api.start_allocator(force).await?)
+        call(self.0.runtime(), async move |cluster| {
+            let started = cluster
+                .allocator_start
+                .start(AllocatorSettings::default(), force)
+                .await;
+            Ok(started.map(drop).map_err(Failure::from)?)
         })
     }
 
     fn request_leave(&self, force: bool) -> Call<()> {
-        call(self.0.runtime(), async move |api| {
-            Ok(api.leave(force).await?)
+        call(self.0.runtime(), async move |cluster| {
+            Ok(cluster
+                .request_leave(force)
+                .await
+                .map(drop)
+                .map_err(Failure::from)?)
         })
     }
 
     fn list_networks(&self) -> Call<Vec<Network>> {
         let runtime = self.0.runtime().clone();
-        call(self.0.runtime(), async move |api| {
-            let context = &api.controller().context;
+        call(self.0.runtime(), async move |cluster| {
+            let context = &cluster.context;
             context.require_network_list().await?;
             let records = context.network_list().await?.into_iter();
             Ok(records

@@ -73,7 +73,7 @@ impl RunningNode {
     pub async fn metrics(&self) -> Result<String, AgentError> {
         match &self.extension {
             Some(extension) => extension.metrics().await,
-            None => Ok(metrics::render(&self.agent, &self.faults().await?).await?),
+            None => Ok(metrics::render(&self.agent, &self.faults().await?, &[]).await?),
         }
     }
 }

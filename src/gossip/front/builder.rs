@@ -186,6 +186,11 @@ impl NodeBuilder {
         self.error.map_or(Ok(self.settings), Err)
     }
 
+    #[doc(hidden)]
+    pub fn host(&self) -> Arc<dyn Host> {
+        self.host.clone()
+    }
+
     fn start_light(mut self) -> Result<Call<Node>, Error> {
         let shared_runtime = self.runtime.take();
         let settings = self.into_light_settings()?;

@@ -1,41 +1,74 @@
 //! The public methods of [`Controller`] that its private parts implement.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::path::PathBuf;
 
-use weft_core::model::{NetworkId, Port};
-use weft_rules::{
-    diagnosis::{
-        Diagnosis,
-        cluster::ClusterStatus,
-        replicas::Verification,
-        trace::{SourceError, Trace},
-    },
-    overlay::ComparedItem,
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use weft_cluster::{
+    Cluster, ClusterChanges, ControllerError, EndpointView, NamedMember, RemovedMember,
+    trust::node_removal::refused_as_powered_off,
 };
+use weft_core::model::Port;
+use weft_raft::ClusterLogUpdate;
+use weft_rules::diagnosis::{
+    Diagnosis,
+    cluster::ClusterStatus,
+    replicas::Verification,
+    trace::{SourceError, Trace},
+};
+use weft_transport::streams::{CallRejection, Caller, Handler, Service};
 
-use crate::{
-    AddMemberError, AddedMember, ChangeSpread, ClusterChanges, Controller, ControllerError,
-    DaemonListeners, DenialReport, EndpointView, NamedMember, PolicyTrace, RemovedMember,
-    StatusView, trust::node_removal::refused_as_powered_off,
-};
+use crate::{ChangeSpread, Controller, DaemonListeners, DenialReport, PolicyTrace, StatusView};
+
+impl Handler for Controller {
+    fn call(
+        &self,
+        caller: Caller,
+        service: Service,
+        request: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
+        self.cluster.call(caller, service, request)
+    }
+
+    fn is_entitled(&self, request: &[u8]) -> bool {
+        self.cluster.is_entitled(request)
+    }
+}
 
 impl Controller {
+    /// Publishes the entries on disk, then follows the cluster until `shutdown`.
+    ///
+    /// `updates` contains the cluster log entries that Raft has committed.
+    pub async fn run(
+        self,
+        updates: mpsc::Receiver<ClusterLogUpdate>,
+        shutdown: CancellationToken,
+    ) -> Result<(), ControllerError> {
+        let ended = Cluster::clone(&self.cluster).run(updates, shutdown).await;
+        self.sandboxes.stop_address_checks();
+        ended
+    }
+
+    /// Leaves the cluster permanently: removes the endpoints, then the membership, then the data on disk. The daemon must exit
+    /// afterwards; see [`Self::left`]. Returns whether a leader has confirmed the removal. With `force`, it is proposed only once.
+    pub async fn leave(&self, force: bool) -> Result<bool, ControllerError> {
+        self.cluster.leave_with_guard((), force).await
+    }
+
+    /// Waits until this node has left the cluster.
+    pub async fn left(&self) {
+        self.cluster.left().await;
+    }
+
     /// Restores the state, the MAC address, the addresses and the routes of the interface of an endpoint of this node.
     pub async fn repair_endpoint(
         &self,
         network: &str,
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
-        self.endpoints.repair(network, endpoint).await
-    }
-
-    /// Compares the rules of a network's features with the kernel, and starts a repair if they differ.
-    #[doc(hidden)]
-    pub async fn compare_features(
-        &self,
-        network: NetworkId,
-    ) -> Result<Vec<ComparedItem>, ControllerError> {
-        self.features.compare(network).await
+        self.sandboxes.repair(network, endpoint).await
     }
 
     /// Returns a summary of the node's state.
@@ -55,24 +88,6 @@ impl Controller {
     #[doc(hidden)]
     pub async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
         self.reporter.start_problem().await
-    }
-
-    /// Asks the leader whether it has a majority. Returns the problem if this node knows a leader and gets no such answer.
-    #[doc(hidden)]
-    pub async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
-        self.reporter.check_leader().await
-    }
-
-    /// Admits the host that waits at one of these addresses, and waits until it is a working member.
-    #[doc(hidden)]
-    pub async fn add_member(
-        &self,
-        addresses: &[SocketAddr],
-    ) -> Result<AddedMember, AddMemberError> {
-        self.context.require_tokens()?;
-        self.invitations
-            .add_member(addresses, Arc::new(self.clone()))
-            .await
     }
 
     /// Must be called before the node answers requests.
@@ -163,11 +178,11 @@ impl Controller {
 
     /// Asks all nodes for their recent changes, and lets them continue to record.
     pub async fn arrivals(&self) -> Result<Vec<ChangeSpread>, ControllerError> {
-        self.diagnosis.changes.arrivals().await
+        self.diagnosis.arrivals.arrivals().await
     }
 
     /// Starts to watch.
     pub fn watch_cluster(&self) -> ClusterChanges {
-        self.diagnosis.changes.watch_cluster()
+        self.cluster.changes.watch_cluster()
     }
 }

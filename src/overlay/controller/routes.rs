@@ -1,5 +1,4 @@
-//! Routes of the nodes: each node publishes the prefixes that it routes, and automatically chosen subnets avoid them. A route that
-//! overlaps an existing network is reported.
+//! The routes of this host, which automatically chosen subnets avoid. A route that overlaps an existing network is reported.
 //!
 //! All routing tables count, because VPNs use their own. Loopback, link-local and multicast routes are ignored, and so are routes that
 //! are as general as a default route ([`is_general`]).
@@ -12,26 +11,28 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::{Notify, watch},
+    time::sleep,
+};
+use weft_cluster::{
+    Cluster, Context, Networks, extension::HostPrefixes, networks::routes::PUBLISHED_MAX,
+};
 use weft_core::{
-    allocator::AVOIDED_PREFIXES_MAX,
     ipam::AddressSpace,
-    model::{NetworkId, NetworkRecord, NodeId, Prefix},
-    tables::{HOST_ADDRESSES, ROUTES, Table, TableRecord},
+    model::{NetworkRecord, Prefix},
 };
 use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
 use weft_dns::has_guests;
 use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
-use weft_transport::{PutError, Stopped, clock::next_tick};
+use weft_transport::{Stopped, clock::next_tick};
 
-use crate::{Networks, context::host_guard::HostGuard};
+use crate::sandboxes::host_guard::HostGuard;
 
 /// Interval at which the kernel's routes are read.
 const READ_EVERY: Duration = Duration::from_secs(10);
 /// Time for the kernel to add the route of a new address.
 const ROUTE_DELAY: Duration = Duration::from_millis(10);
-/// Maximum number of prefixes, and of addresses, that a node publishes. Private prefixes have priority.
-const PUBLISHED_MAX: usize = 1_024;
 /// Maximum number of reported subnets that overlap a route.
 const OVERLAPS_MAX: usize = 16;
 /// The private IPv4 ranges (RFC 1918).
@@ -41,113 +42,67 @@ const PRIVATE: [Ipv4Net; 3] = [
     Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16),
 ];
 
-/// The records that this node has published.
-#[derive(Default)]
-pub(crate) struct PublishedRoutes {
-    routed: Option<Vec<Prefix>>,
-    addresses: Option<Vec<Prefix>>,
+/// Follows the routes of this host.
+#[doc(hidden)]
+pub struct HostRoutes {
+    context: Context,
+    networks: Networks,
+    host_guard: HostGuard,
+    /// Subnets of networks that overlap a route.
+    overlaps: watch::Sender<Vec<NodeFault>>,
+    changed: Notify,
 }
 
-impl Networks {
+impl HostRoutes {
+    pub(crate) fn new(cluster: &Cluster, host_guard: &HostGuard) -> Arc<Self> {
+        Arc::new(Self {
+            context: cluster.context.clone(),
+            networks: cluster.networks.clone(),
+            host_guard: host_guard.clone(),
+            overlaps: watch::Sender::default(),
+            changed: Notify::new(),
+        })
+    }
+
     /// Publishes the routes and addresses of this host after each change.
-    pub(crate) async fn follow_routes(self, mut published: PublishedRoutes) -> Result<(), Stopped> {
+    pub(crate) async fn follow(self: Arc<Self>) -> Result<(), Stopped> {
         let mut guarded = self.host_guard.interfaces.subscribe();
         let new_address = Arc::<Notify>::default();
         let _listener = listen_for_addresses(new_address.clone()).inspect_err(|error| {
             tracing::debug!(%error, "new addresses of this host are only found by periodic checks");
         });
         loop {
-            self.publish_routes(&mut published).await?;
+            self.networks.publish_routes().await?;
             tokio::select! {
                 () = new_address.notified() => sleep(ROUTE_DELAY).await,
                 () = next_tick(READ_EVERY) => {}
-                () = self.routes_changed.notified() => {}
+                () = self.changed.notified() => {}
                 Ok(()) = guarded.changed() => {}
             }
         }
     }
 
-    /// Publishes the routes and addresses of this host if they have changed, and reports routes that overlap a network.
-    pub(crate) async fn publish_routes(
-        &self,
-        published: &mut PublishedRoutes,
-    ) -> Result<(), Stopped> {
-        let routes = self.find_route_overlaps().await;
-        self.announce(ROUTES, prefixes(&routes), &mut published.routed)
-            .await?;
-        self.announce(
-            HOST_ADDRESSES,
-            own_addresses(&routes),
-            &mut published.addresses,
-        )
-        .await
-    }
-
-    /// Publishes a record of this node, unless it is the `announced` one.
-    async fn announce<V: TableRecord + PartialEq>(
-        &self,
-        table: Table<NodeId, V>,
-        record: V,
-        announced: &mut Option<V>,
-    ) -> Result<(), Stopped> {
-        if announced.as_ref() == Some(&record) {
-            return Ok(());
-        }
-        let entry = table.entry(&self.context.node(), &record);
-        match self
-            .handle
-            .put_entry_deferred(NetworkId::CLUSTER, entry)
-            .await
-        {
-            Ok(()) => *announced = Some(record),
-            Err(PutError::Stopped(stopped)) => return Err(stopped),
-            Err(PutError::Write(error)) => {
-                tracing::debug!(table = table.as_str(), %error, "cannot publish the record of this node, retrying");
-            }
-        }
-        Ok(())
-    }
-
-    /// Compares the routes of this host with the networks, and returns the routes.
-    pub(crate) async fn find_route_overlaps(&self) -> Vec<HostRoute> {
+    /// Reads the routes, and compares them with the networks.
+    pub(crate) async fn read(&self) -> HostPrefixes {
         let mut routes = specific_routes().await;
         routes.retain(|route| !is_guarded(route, &self.host_guard));
         if let Ok(networks) = self.context.network_list().await {
-            self.route_overlaps
-                .send_replace(overlaps(&routes, &networks));
+            self.overlaps.send_replace(overlaps(&routes, &networks));
         }
-        routes
+        HostPrefixes {
+            routed: prefixes(&routes),
+            addresses: own_addresses(&routes),
+        }
+    }
+
+    /// Describes the subnets that overlap a route.
+    pub(crate) fn overlaps(&self) -> Vec<NodeFault> {
+        self.overlaps.borrow().clone()
     }
 
     /// Publishes the routes at once, for example because the container engine has created a bridge.
-    #[doc(hidden)]
-    pub fn notify_routes_changed(&self) {
-        self.routes_changed.notify_one();
-    }
-
-    /// Returns the known routes of all nodes, without prefixes that are part of another one.
-    pub(crate) async fn routed(&self) -> Result<Vec<Prefix>, Stopped> {
-        let rows = self.handle.rows(ROUTES).await?;
-        let mut space = AddressSpace::default();
-        for prefix in prefixes(&specific_routes().await) {
-            space.cover(prefix);
-        }
-        for row in rows {
-            row.record
-                .into_iter()
-                .take(PUBLISHED_MAX)
-                .for_each(|prefix| space.cover(prefix));
-        }
-        let mut routed: Vec<Prefix> = space.iter().collect();
-        if routed.len() > AVOIDED_PREFIXES_MAX {
-            tracing::warn!(
-                count = routed.len(),
-                "too many routes in the cluster: new subnets avoid only the largest prefixes"
-            );
-            routed.sort_by_key(|prefix| prefix.0.prefix_len());
-            routed.truncate(AVOIDED_PREFIXES_MAX);
-        }
-        Ok(routed)
+    pub fn notify_changed(&self) {
+        self.changed.notify_one();
     }
 }
 
@@ -248,6 +203,11 @@ fn is_general(route: &HostRoute) -> bool {
     covers && !route.is_connected
 }
 
+/// Returns whether a warning of the data plane concerns the subnets of this network. The status in the API has only the texts.
+pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
+    warning.contains(&format!(" of network {network} "))
+}
+
 fn is_private(prefix: Prefix) -> bool {
     match prefix.0.addr() {
         IpAddr::V4(address) => address.is_private(),
@@ -291,7 +251,7 @@ fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<NodeFault> 
 
 #[cfg(test)]
 mod tests {
-    use weft_core::model::{Name, Subnet, Vni};
+    use weft_core::model::{Name, NetworkId, Subnet, Vni};
 
     use super::*;
     use crate::is_warning_of_network;

@@ -1,39 +1,25 @@
 //! The status of this node.
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use weft_agent::VERSION;
+use weft_cluster::{
+    Certificate, Cluster, Context, ControllerError, Faults, NamedMember, Networks, NodeFacts,
+    NodeHealth, Setup, TrustServices, context::OVERLAY, live_leader, networks::encryption,
+};
 use weft_core::model::{ClusterId, Name, NetworkId, NodeId};
 use weft_driver::{DataplaneHealth, EncryptionView, Registry};
-use weft_raft::{Raft, RaftStatus, Role};
+use weft_raft::{Raft, RaftStatus};
 use weft_rules::diagnosis::{
     Severity,
     fault::{FaultCode, FaultSubject, NodeFault},
 };
 use weft_store::Store;
-use weft_transport::{Handle, NodeStatus};
+use weft_transport::NodeStatus;
 
-use super::{
-    Certificate, Context, ControllerError, Dependencies, EngineEndpoints, EngineView, Faults,
-    MemberDirectory, NamedMember, Networks, Setup, TrustServices,
-    context::{
-        OVERLAY, VERSION, disk_faults::unreadable, faults::FaultInputs, local_store::LocalStore,
-    },
-    networks::encryption,
-};
-
-/// How long the status waits for the store while the disk fails.
-const FAILING_READ_WITHIN: Duration = Duration::from_secs(2);
+use super::{EngineEndpoints, EngineView};
 
 /// The disk with a node's data file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -92,43 +78,29 @@ pub(crate) struct NodeInspection {
     pub(crate) faults: Vec<NodeFault>,
 }
 
-/// Collects the status from the other parts of the controller.
+/// Adds the data plane and the engine to the facts of the member.
 pub(crate) struct StatusReporter {
     context: Context,
-    handle: Handle,
     raft: Raft,
     registry: Arc<Registry>,
     data_file: Store,
-    store: LocalStore,
-    members: MemberDirectory,
+    health: Arc<NodeHealth>,
     trust: Arc<TrustServices>,
     networks: Networks,
     engine: EngineEndpoints,
-    /// The number of this node's endpoints at the last read of the store.
-    endpoints: AtomicUsize,
 }
 
 impl StatusReporter {
-    pub(crate) fn new(
-        parts: &Dependencies,
-        context: &Context,
-        members: &MemberDirectory,
-        trust: &Arc<TrustServices>,
-        networks: &Networks,
-        engine: &EngineEndpoints,
-    ) -> Arc<Self> {
+    pub(crate) fn new(cluster: &Cluster, engine: &EngineEndpoints) -> Arc<Self> {
         Arc::new(Self {
-            context: context.clone(),
-            handle: parts.handle.clone(),
-            raft: parts.raft.clone(),
-            registry: parts.registry.clone(),
-            data_file: parts.store.clone(),
-            store: LocalStore::new(&parts.store),
-            members: members.clone(),
-            trust: trust.clone(),
-            networks: networks.clone(),
+            context: cluster.context.clone(),
+            raft: cluster.parts.raft.clone(),
+            registry: cluster.parts.registry.clone(),
+            data_file: cluster.parts.store.clone(),
+            health: cluster.health.clone(),
+            trust: cluster.trust.clone(),
+            networks: cluster.networks.clone(),
             engine: engine.clone(),
-            endpoints: AtomicUsize::default(),
         })
     }
 
@@ -145,15 +117,13 @@ impl StatusReporter {
 
     pub(crate) async fn inspect(&self) -> Result<NodeInspection, ControllerError> {
         let problems = self.networks.engine_problems();
-        let networks = self.context.network_list().await?;
-        let runtime = self.handle.status().await?;
-        let members = self.members.list().await?;
-        let inputs = FaultInputs {
-            networks: &networks,
-            members: &members,
-            stats: &runtime.stats,
-        };
-        let faults = self.faults(inputs).await?;
+        let NodeFacts {
+            networks,
+            runtime,
+            members,
+            faults,
+            endpoints,
+        } = self.health.facts().await?;
         let names: BTreeMap<NetworkId, Name> = networks
             .into_iter()
             .map(|network| (network.id, network.name))
@@ -188,7 +158,7 @@ impl StatusReporter {
             raft: self.raft.status(),
             runtime,
             networks: self.context.setups().borrow().clone(),
-            endpoints: self.endpoints.load(Ordering::Relaxed),
+            endpoints,
             disk: Disk {
                 file: self.data_file.path().to_owned(),
                 full: self.data_file.is_full(),
@@ -206,26 +176,6 @@ impl StatusReporter {
         })
     }
 
-    /// Returns all faults, or only that of the disk if it keeps the others from being read.
-    async fn faults(&self, inputs: FaultInputs<'_>) -> Result<Vec<NodeFault>, ControllerError> {
-        let all = async {
-            let endpoints = self.store.query_endpoints(|own| own.all().count()).await?;
-            self.endpoints.store(endpoints, Ordering::Relaxed);
-            self.context.faults().collect(inputs).await
-        };
-        let Some(of_disk) = self.context.disk_fault().await else {
-            return match all.await {
-                Err(ControllerError::Store(error)) => Ok(vec![unreadable(&error)]),
-                other => other,
-            };
-        };
-        let read = timeout(FAILING_READ_WITHIN, all).await;
-        Ok(read
-            .ok()
-            .and_then(Result::ok)
-            .unwrap_or_else(|| vec![of_disk]))
-    }
-
     pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
         let NodeInspection { view, faults, .. } = self.inspect().await?;
         let wireguard = view.encryption.as_ref().and_then(wireguard_problem);
@@ -233,29 +183,6 @@ impl StatusReporter {
         let fault =
             faults.find(|fault| fault.severity == Severity::Problem && fault.code.stops_service());
         Ok(fault.map(NodeFault::text))
-    }
-
-    pub(crate) async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
-        let raft = &self.raft;
-        // The status has the problem of the disk.
-        let is_paused = raft.status().role == Role::DiskFull;
-        if raft.leader().is_none() || is_paused || raft.confirmed().await.is_some() {
-            return Ok(None);
-        }
-        if self.context.disk_fault().await.is_some() {
-            return Ok(None);
-        }
-        if self.trust.certificates.time_left().is_zero() {
-            return Ok(Some(
-                "the certificate of this node has expired, so the leader rejects it: compare the clocks; if they are right, start this node with its `join` and a current token".to_owned(),
-            ));
-        }
-        let mut names = self.context.admitted_names().await?;
-        let leader = raft.leader().and_then(|leader| names.remove(&leader));
-        let leader = leader.map_or_else(String::new, |name| format!(" {name}"));
-        Ok(Some(format!(
-            "the leader{leader} does not answer this node, or has lost its majority, so this node gets no more addresses: check that the TCP port of Weft is open between the nodes"
-        )))
     }
 }
 
@@ -348,15 +275,9 @@ pub struct StatusView {
 }
 
 impl StatusView {
-    /// Returns the leader, unless it is down. Only voters detect missing heartbeats; other nodes keep the last leader until a new one
-    /// is elected.
+    /// Returns the leader, unless it is down.
     #[doc(hidden)]
     pub fn live_leader(&self, members: &[NamedMember]) -> Option<NodeId> {
-        let is_down = |node: &NodeId| {
-            let mut down = members.iter().filter(|view| !view.member.state.is_alive());
-            down.any(|view| view.member.node == *node)
-        };
-        let is_voter = self.raft.voters.contains(&self.node);
-        self.leader.filter(|leader| is_voter || !is_down(leader))
+        live_leader(self.node, self.leader, &self.raft, members)
     }
 }

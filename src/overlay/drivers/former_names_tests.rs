@@ -49,7 +49,7 @@ async fn former_names_can_be_called() {
     use weft_rules::overlay::Underlay;
 
     let _type: Option<Dot> = None;
-    let _method = <crate::RemoteIpam as crate::IpamDriver>::life;
+    let _method = <crate::RemoteIpam as weft_driver::IpamDriver>::life;
     let underlay = Underlay::assumed(Vtep([192, 0, 2, 1].into()));
     let driver = crate::Overlay::new(
         underlay,

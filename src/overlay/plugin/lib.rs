@@ -14,6 +14,7 @@ mod discovery;
 mod document;
 mod go_json;
 mod managed;
+mod null;
 mod response;
 mod tls;
 
@@ -31,6 +32,8 @@ use tokio::{
 };
 use tracing_mutex::stdsync::Mutex;
 
+#[doc(hidden)]
+pub use null::null_as_default;
 pub use weft_driver::{PluginHealth, PluginListed, PluginOrigin};
 
 pub use activations::Activations;

@@ -14,9 +14,7 @@ use weft_core::{
 };
 use weft_daemon::{
     config::{Config, HostDefaults, PORT, Settings},
-    founding::{
-        certificate_lifetime, ignore_configured_token, init_cluster, open, write_token_or_clear,
-    },
+    founding::{ignore_configured_token, init_cluster, open, write_token_or_clear},
 };
 
 use super::{
@@ -69,12 +67,13 @@ pub(super) async fn run(
         );
         return Err(Failure::new(Code::Founded, message).into());
     }
-    let life = certificate_lifetime(&config);
+    let member = config.member_settings();
+    let life = member.lifetimes.certificate;
     let pools = (pools != DefaultPools::default()).then_some(Action::SetPools(pools));
     let encryption = args.encrypted.then_some(Action::EncryptByDefault);
     let settings = pools.into_iter().chain(encryption).collect();
     let (mut identity, token) = init_cluster(&store, config.name.clone(), (life, settings)).await?;
-    ignore_configured_token(&store, &config, &mut identity)?;
+    ignore_configured_token(&store, &member, &mut identity)?;
     write_token_or_clear(&store, config.token_file.as_deref(), &token)?;
     let founded = InitReport {
         cluster: identity.cluster,

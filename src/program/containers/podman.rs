@@ -26,6 +26,7 @@ use weft_api::{
     },
     null_as_default,
 };
+use weft_controller::engines::unapplied_options::unapplied_options;
 use weft_core::{
     keys,
     model::{
@@ -43,7 +44,6 @@ use weft_rules::{
 use super::{
     attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},
     podman_health::{self, FollowedContainer},
-    unapplied_options::unapplied_options,
 };
 
 /// Maximum length of the input, in bytes.

@@ -22,18 +22,19 @@ use weft_api::{
     client::{Client, ClientError},
     http::{Exit, services::UpdateEndpoint},
 };
-use weft_controller::PodmanReport;
+use weft_controller::{
+    PodmanReport,
+    engines::{
+        own_labels::{OwnLabels, published_ports, with_exposed_port},
+        volumes::has_state,
+    },
+};
 use weft_core::{
     keys::{CONTAINER_PORTS, is_of_weft},
     model::{ContainerLabels, DnsName, EndpointId},
 };
 use weft_rules::services::labels::{PROPERTIES, SERVICE, compose_service, mark_stateful};
 use weft_transport::clock::wall;
-
-use super::{
-    own_labels::{OwnLabels, published_ports, with_exposed_port},
-    volumes::has_state,
-};
 
 /// The only argument of the process. Its input is a `FollowedContainer`.
 pub const ARGUMENT: &str = "--internal-podman-health";

@@ -12,27 +12,19 @@ use nix::{
     unistd::{AccessFlags, access},
 };
 use tokio_util::sync::CancellationToken;
-use weft_agent::{address::Advertised, members::capabilities::BUILT_IN_CAPABILITY};
+use weft_agent::address::Advertised;
 use weft_api::http::{UnixServer, types::Code};
 use weft_containers::docker::{engine, plugin as docker};
-use weft_controller::{
-    BENCH_CAPABILITY, EPHEMERAL_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY,
-    reads_actions,
-};
-use weft_core::{
-    model::{Name, NetworkId, NodeId, Vtep},
-    paths::PATHS_CAPABILITY,
-};
+use weft_controller::{BENCH_CAPABILITY, LEADERLESS_BENCH_CAPABILITY};
+use weft_core::model::{NetworkId, NodeId, Vtep};
 use weft_dataplane::{Dataplane, Kernel, Memory};
 use weft_dns as dns;
 use weft_driver::Registry;
 use weft_drivers::{Encryption, Overlay, Plugins};
+use weft_lifecycle::{StartingMember, embedded::Embedding};
 use weft_plugin as plugin;
 use weft_plugin::{Directories, Getter};
-use weft_rules::{
-    overlay::{Underlay, WireguardKeys},
-    policy::POLICY_CAPABILITY,
-};
+use weft_rules::overlay::{Underlay, WireguardKeys};
 use weft_store::Store;
 use weft_transport::{clock, host_address::source_towards};
 
@@ -45,8 +37,40 @@ use crate::{
 /// Socket of the Docker engine, unless it is rootless.
 const ENGINE: &str = "/var/run/docker.sock";
 
+/// Creates the overlay driver, and the registry with it and the plugins or the drivers of the embedding program.
+pub(super) async fn open(
+    config: &Config,
+    node: &StartingMember,
+    embedding: Option<&Embedding>,
+) -> Result<(Arc<Overlay>, Registry), DaemonError> {
+    if let Some(embedding) = embedding {
+        let overlay = Arc::new(overlay_in_memory(node.advertised.address, Vec::new()));
+        return Ok((overlay.clone(), embedding.registry(overlay)?));
+    }
+    let overlay = Arc::new(
+        overlay(
+            config,
+            &node.store,
+            node.member.identity.node,
+            &node.advertised,
+        )
+        .await?,
+    );
+    let plugins = plugins(
+        &HostDefaults::here(),
+        config.plugin_dir.as_deref(),
+        config.docker.as_ref(),
+    );
+    Ok((overlay.clone(), registry(overlay, plugins)))
+}
+
+fn registry(overlay: Arc<Overlay>, plugins: plugin::GetterConfig) -> Registry {
+    let source = Plugins::new(Getter::new(plugins), overlay.shared_dataplane());
+    Registry::built_in(overlay).with_source(Arc::new(source))
+}
+
 /// Creates the overlay driver on the kernel data plane, or in memory if that is unavailable.
-pub(super) async fn overlay(
+async fn overlay(
     config: &Config,
     store: &Store,
     node: NodeId,
@@ -91,7 +115,7 @@ pub(super) async fn overlay(
 }
 
 /// Creates the overlay driver of a node that carries no packets.
-pub(super) fn overlay_in_memory(address: SocketAddr, missing: Vec<String>) -> Overlay {
+fn overlay_in_memory(address: SocketAddr, missing: Vec<String>) -> Overlay {
     let underlay = Underlay::assumed(Vtep(address.ip()));
     Overlay::new(underlay, Arc::new(Memory::default())).with_missing_features(missing)
 }
@@ -189,30 +213,18 @@ pub async fn remove_stale_names(socket: &Path) {
     EntryJournal::next_to(socket).remove().await;
 }
 
-/// Returns the optional features of this node, which other nodes may lack.
-pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
-    let name = |word: &str| Name::new(word).expect("letters and digits are a name");
-    let optional = [
+/// Returns the features of this daemon that other members may lack.
+pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<&'static str> {
+    let features = [
         ("dataplane.kernel", overlay.carries()),
         ("dns", config.dns.is_some()),
         ("docker", config.docker.is_some()),
+        (BENCH_CAPABILITY, true),
+        (LEADERLESS_BENCH_CAPABILITY, true),
     ];
-    let had = optional.into_iter().filter(|(_, has)| *has);
-    let wire = format!("wire.{}", config.wire_version);
-    had.map(|(word, _)| name(word))
-        .chain([name(&wire), reads_actions()])
-        .chain(
-            [
-                BENCH_CAPABILITY,
-                LEADERLESS_BENCH_CAPABILITY,
-                PLUGIN_UPDATE_CAPABILITY,
-                PATHS_CAPABILITY,
-                POLICY_CAPABILITY,
-                EPHEMERAL_CAPABILITY,
-                BUILT_IN_CAPABILITY,
-            ]
-            .map(name),
-        )
+    features
+        .into_iter()
+        .filter_map(|(name, has)| has.then_some(name))
         .collect()
 }
 
@@ -233,14 +245,8 @@ fn warn_of_stale_state(config: &Config) {
     }
 }
 
-/// Creates the driver registry of a node.
-pub(super) fn registry(overlay: Arc<Overlay>, plugins: plugin::GetterConfig) -> Registry {
-    let source = Plugins::new(Getter::new(plugins), overlay.shared_dataplane());
-    Registry::built_in(overlay).with_source(Arc::new(source))
-}
-
 /// Returns the search path of plugins: the configured directory, else those of Docker.
-pub(super) fn plugins(
+fn plugins(
     host: &HostDefaults,
     own: Option<&Path>,
     unix_server: Option<&DockerSockets>,
@@ -311,6 +317,7 @@ mod tests {
     use weft_plugin::GetterTimings;
 
     use super::*;
+    use weft_core::model::Name;
 
     #[test]
     fn own_plugin_socket_is_ignored_whatever_its_name() {

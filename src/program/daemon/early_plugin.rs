@@ -4,10 +4,9 @@
 use std::convert::Infallible;
 
 use tokio_util::sync::CancellationToken;
-use weft_api::http::UnixServer;
-use weft_containers::docker::plugin;
-
-use crate::control::StartProgress;
+use weft_api::http::{UnixServer, serve_without_fallbacks};
+use weft_docker::plugin::refused_calls;
+use weft_lifecycle::StartProgress;
 
 /// Refuses the calls of the engine during each long wait. At other times, they wait for the end of the start.
 pub(super) async fn refuse_during_waits(
@@ -22,7 +21,8 @@ pub(super) async fn refuse_during_waits(
             break;
         };
         let (stop, step) = (CancellationToken::new(), progress.clone());
-        let refused = plugin::serve_refusals(shared, move || step.step(), stop.clone());
+        let refused =
+            serve_without_fallbacks(shared, refused_calls(move || step.step()), stop.clone());
         tokio::join!(refused, async {
             progress.until_work().await;
             stop.cancel();

@@ -1,14 +1,11 @@
 //! The host as the agent of a daemon sees it.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr};
 
 use futures_util::future::BoxFuture;
-use weft_agent::{
-    address::{AddressSettings, HostPort, OwnAddress},
-    host::Host,
-};
+use weft_agent::{host::Host, search};
 
-use crate::config::{Advertise, Config, Seed};
+use crate::config::Seed;
 
 /// The system, with a lookup of names that is safe in the static program.
 pub struct DaemonHost;
@@ -23,17 +20,7 @@ impl Host for DaemonHost {
     }
 }
 
-pub(super) fn host_ports(seeds: &[Seed]) -> Vec<HostPort> {
-    seeds.iter().map(Seed::host_port).collect()
-}
-
-pub(super) fn address_settings(config: &Config) -> AddressSettings {
-    let fixed = config
-        .advertise
-        .map(|Advertise { ip, port }| OwnAddress::Fixed { ip, port });
-    AddressSettings {
-        advertise: fixed.or_else(|| config.advertise_name.clone().map(OwnAddress::Name)),
-        seeds: host_ports(&config.join),
-        host: Arc::new(DaemonHost),
-    }
+/// Returns the addresses of a host.
+pub async fn lookup_seed(seed: &Seed) -> io::Result<Vec<SocketAddr>> {
+    search::lookup_seed(&DaemonHost, &seed.host_port()).await
 }

@@ -1,76 +1,65 @@
-//! Start and stop of the daemon: the identity of the node, its sockets, and its parts in the order of their dependencies.
+//! The daemon: its settings, its sockets, and the steps that add the container network to a member ([`weft_lifecycle`]).
 
 mod api_tls;
-mod boot_check;
 #[doc(hidden)]
 pub mod clock_step;
 pub mod config;
 mod control;
 mod daemon;
-#[cfg(any(debug_assertions, feature = "mutations"))]
-mod defects;
-mod disk_space;
 mod drivers;
-mod duplicate_id;
 mod early_plugin;
 #[doc(hidden)]
 pub mod embedded;
 #[doc(hidden)]
 pub mod engine_cleanup;
 mod entry_journal;
-mod error;
-#[doc(hidden)]
-pub mod founding;
 #[doc(hidden)]
 pub mod host;
-mod known_members;
-#[doc(hidden)]
-pub mod last_error;
 mod listeners;
-mod member;
 #[doc(hidden)]
 pub mod node_names;
 mod panics;
 mod paths;
-mod recent_boot;
-#[doc(hidden)]
-pub mod recovery;
-mod rejoin;
-mod secret_member;
+mod servers;
 mod stale;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod token_file;
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
+use tokio::sync::watch;
+use weft_lifecycle::{
+    MemberSettings, MemberStart, disk_space,
+    embedded::Embedding,
+    member::{self, LocalMember},
+    start_threads,
+};
 
-pub use self::error::DaemonError;
 #[doc(hidden)]
 pub use self::{
-    control::StartProgress,
-    daemon::{Daemon, ExitReason},
+    daemon::Daemon,
     drivers::{namespaces, remove_engine_networks, remove_stale_names},
-    host::DaemonHost,
-    member::lookup_seed,
+    host::{DaemonHost, lookup_seed},
     panics::record_panics,
 };
-use weft_agent::threads::ProtocolThreads;
 #[doc(hidden)]
 pub use weft_agent::{address::default_source, threads::may_block};
 use weft_core::{
     model::{ClusterId, Name, NodeId},
     netdb::GossipSettings,
 };
+pub use weft_lifecycle::DaemonError;
+#[doc(hidden)]
+pub use weft_lifecycle::{ExitReason, StartProgress, founding, last_error, recovery, write_secret};
 use weft_rules::services::ports::PortRanges;
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 
-use self::{
-    control::ControlServer, embedded::Embedding, listeners::Listeners, member::LocalMember,
-};
+use self::{control::ControlServer, listeners::Listeners};
 use crate::config::{Config, RelayMode};
 
 /// What `weft up` prints once the node is up.
@@ -107,25 +96,12 @@ impl SecretStart {
 }
 
 /// What a start needs in addition to the [`Config`].
+#[derive(Default)]
 struct StartOptions<'a> {
     publish_ports: PortRanges,
-    gossip: GossipSettings,
     relay: RelayMode,
-    threads: Arc<ProtocolThreads>,
     /// `None` if the daemon has the process to itself.
     embedding: Option<&'a Embedding>,
-}
-
-impl StartOptions<'_> {
-    fn new(threads: Arc<ProtocolThreads>) -> Self {
-        Self {
-            publish_ports: PortRanges::default(),
-            gossip: GossipSettings::default(),
-            relay: RelayMode::default(),
-            threads,
-            embedding: None,
-        }
-    }
 }
 
 /// Starts the daemon, and waits until the node is up. Returns whether the node is new.
@@ -145,11 +121,23 @@ pub async fn start(
 ) -> Result<(Daemon, bool), DaemonError> {
     let options = StartOptions {
         publish_ports,
-        gossip: gossip.clone(),
         relay,
-        ..StartOptions::new(start_threads()?)
+        embedding: None,
     };
-    let started = start_parts(config, options, secret, may_found, is_requested, progress).await;
+    let settings = MemberSettings {
+        gossip: gossip.clone(),
+        ..config.member_settings()
+    };
+    let started = start_parts(
+        config,
+        settings,
+        options,
+        secret,
+        may_found,
+        is_requested,
+        progress,
+    )
+    .await;
     match &started {
         _ if secret.is_some_and(|secret| secret.memory.is_some()) => {}
         Ok(_) => last_error::clear(&config.data_dir),
@@ -160,12 +148,14 @@ pub async fn start(
 
 async fn start_parts(
     config: &Config,
+    settings: MemberSettings,
     options: StartOptions<'_>,
     secret: Option<&SecretStart>,
     may_found: bool,
     is_requested: bool,
     progress: StartProgress,
 ) -> Result<(Daemon, bool), DaemonError> {
+    let threads = start_threads()?;
     raise_open_files_limit();
     let directory = config.data_dir.clone();
     // The error of a data directory that is in use has priority.
@@ -177,13 +167,13 @@ async fn start_parts(
     #[cfg(any(debug_assertions, feature = "mutations"))]
     set_test_fault_point(&store);
     #[cfg(any(debug_assertions, feature = "mutations"))]
-    defects::damage(&store)?;
+    weft_lifecycle::defects::damage(&store)?;
     let is_new = store.identity()?.is_none();
     if !is_requested && is_new && store.left()?.is_some() {
         progress.set_left();
     }
-    if !is_requested && (may_found || secret.is_some() || member::may_join(config)) {
-        member::refuse_return(config, &store)?;
+    if !is_requested && (may_found || secret.is_some() || member::may_join(&settings)) {
+        member::refuse_return(&settings, &store)?;
     }
     // An occupied port or socket must be detected before any data is written.
     let control = control.map_err(|error| match error.into() {
@@ -201,13 +191,20 @@ async fn start_parts(
     let plugin = plugin.transpose().map_err(anyhow::Error::from)?;
     let started = Box::pin(async {
         let member = match secret {
-            Some(secret) => LocalMember::with_secret(config, &store, &secret.secrets)?,
-            None => LocalMember::find(config, &store, &sockets, may_found, &progress).await?,
+            Some(secret) => LocalMember::with_secret(&settings, &store, &secret.secrets)?,
+            None => LocalMember::find(&settings, &store, &sockets, may_found, &progress).await?,
         };
-        Daemon::start(
-            member, is_new, store, sockets, listeners, config, options, &progress,
-        )
-        .await
+        let start = MemberStart {
+            seeds: watch::Sender::new(settings.address.seeds.clone()),
+            settings,
+            member,
+            is_new,
+            store,
+            sockets,
+            threads,
+            progress: progress.clone(),
+        };
+        Daemon::start(start, listeners, config, options).await
     });
     let daemon = tokio::select! {
         started = started => started?,
@@ -215,19 +212,11 @@ async fn start_parts(
     };
     progress.begin("publishing its entries");
     Ok((
-        until_up(daemon, is_new && !may_found && secret.is_none()).await?,
+        daemon
+            .until_up(is_new && !may_found && secret.is_none())
+            .await?,
         is_new,
     ))
-}
-
-/// Waits until a node has published its entries, and after a join until the members reach it.
-async fn until_up(daemon: Daemon, has_joined: bool) -> Result<Daemon, DaemonError> {
-    daemon.until_ready().await?;
-    if has_joined && let Some(failure) = daemon.until_connected().await? {
-        daemon.stop(ExitReason::Left).await?;
-        return Err(failure.into());
-    }
-    Ok(daemon)
 }
 
 /// Raises the soft limit to the hard one. Each container needs three descriptors and each network five, and systemd allows 1,024.
@@ -254,8 +243,4 @@ fn set_test_fault_point(store: &Store) {
         .nth(1)
         .and_then(|number| number.parse().ok());
     store.abort_at(side, number.unwrap_or(1));
-}
-
-fn start_threads() -> anyhow::Result<Arc<ProtocolThreads>> {
-    anyhow::Context::context(ProtocolThreads::start(), "cannot start a thread")
 }

@@ -21,6 +21,17 @@ const VOTER: usize = 3;
 #[ignore = "needs root, ip and nft"]
 async fn embedded_leader_and_voter_serve_daemons_with_services_a_policy_and_nat()
 -> anyhow::Result<()> {
+    lead_daemons(Node::builder).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn embedded_leader_and_voter_serve_them_without_the_feature_of_the_control_socket()
+-> anyhow::Result<()> {
+    lead_daemons(|| Node::builder().without_container_network()).await
+}
+
+async fn lead_daemons(builder: fn() -> NodeBuilder) -> anyhow::Result<()> {
     let sites = [
         Site::Public,
         Site::with_random_ports(1),
@@ -29,9 +40,9 @@ async fn embedded_leader_and_voter_serve_daemons_with_services_a_policy_and_nat(
     ];
     let mut cluster = Cluster::empty_on(WEFT, Underlay::with_sites(&sites)?)?;
     let data = tempfile::tempdir()?;
-    let leader = start_embedded(&cluster, LEADER, data.path(), Node::builder())?;
+    let leader = start_embedded(&cluster, LEADER, data.path(), builder())?;
     let token = leader.token().await?;
-    let joining = Node::builder().join(leader.address(), &token);
+    let joining = builder().join(leader.address(), &token);
     let voter = start_embedded(&cluster, VOTER, data.path(), joining)?;
     for _ in [PUBLIC, HOME] {
         let at = cluster.add()?;
@@ -68,7 +79,7 @@ async fn embedded_leader_and_voter_serve_daemons_with_services_a_policy_and_nat(
     .await?;
     cluster.join_at(HOME, PUBLIC).await?;
     voter.stop().await?;
-    let voter = start_embedded(&cluster, VOTER, data.path(), Node::builder())?;
+    let voter = start_embedded(&cluster, VOTER, data.path(), builder())?;
     until_leads(&cluster, &leader).await?;
     for at in [PUBLIC, HOME] {
         weft(&cluster[at], "network inspect app --wait").await?;

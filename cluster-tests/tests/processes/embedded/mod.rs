@@ -6,6 +6,7 @@ mod faults;
 mod light;
 mod process;
 mod secret;
+mod small;
 mod worker;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -3,7 +3,7 @@
 //! [`LeaseClient`] decides when to allocate, request and return addresses; this module executes it.
 
 mod reports;
-pub(super) mod transfers;
+pub mod transfers;
 mod unleased;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -91,7 +91,8 @@ impl AddressLeases {
     }
 
     /// Allocates an address: the wanted one, or the next of this node's blocks, or the first of a new block.
-    pub(super) async fn take_address(
+    #[doc(hidden)]
+    pub async fn take_address(
         &self,
         leases: &mut LeaseClient,
         network: &NetworkRecord,
@@ -131,7 +132,8 @@ impl AddressLeases {
     }
 
     /// Returns the addresses of a family that removed endpoints of this node had, and that are not in use.
-    pub(super) async fn former_addresses(
+    #[doc(hidden)]
+    pub async fn former_addresses(
         &self,
         network: NetworkId,
         family: Family,
@@ -156,7 +158,8 @@ impl AddressLeases {
 
     /// Starts the cool-down of a removed endpoint's address. A lease for this address alone is returned when all nodes know of the
     /// removal.
-    pub(super) fn release_address(&self, leases: &mut LeaseClient, address: Prefix) {
+    #[doc(hidden)]
+    pub fn release_address(&self, leases: &mut LeaseClient, address: Prefix) {
         leases.release(address.0.addr(), self.context.now());
         self.released.notify_one();
     }
@@ -309,7 +312,8 @@ impl AddressLeases {
         }
     }
 
-    pub(super) async fn return_leases_of(&self, network: NetworkId) -> Result<(), Stopped> {
+    #[doc(hidden)]
+    pub async fn return_leases_of(&self, network: NetworkId) -> Result<(), Stopped> {
         let returnable = self.returnable(network).await;
         if returnable.is_empty() {
             return Ok(());
@@ -401,7 +405,7 @@ fn lease_answer(error: &ControllerError) -> LeaseReply {
 }
 
 /// Returns whether a request for an address failed only because this node does not reach a leader.
-pub(super) fn needs_leader(error: &ControllerError) -> bool {
+pub fn needs_leader(error: &ControllerError) -> bool {
     matches!(
         error,
         ControllerError::NoLeader
@@ -459,7 +463,7 @@ fn is_definite_failure(error: &ControllerError) -> bool {
     )
 }
 
-pub(super) fn with_length(network: &NetworkRecord, address: IpAddr) -> Option<Prefix> {
+pub fn with_length(network: &NetworkRecord, address: IpAddr) -> Option<Prefix> {
     let inside = |subnet: &&Subnet| subnet.prefix.0.contains(&address);
     let length = network.subnets.iter().find(inside)?.prefix.0.prefix_len();
     ipnet::IpNet::new(address, length).ok().map(Prefix)

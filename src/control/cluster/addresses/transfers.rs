@@ -27,7 +27,7 @@ use weft_transport::{
 use crate::{
     AddressLeases, ControllerError,
     addresses::APPLIED_WITHIN,
-    cluster::requests::{AddressQuery, MemberRequest},
+    calls::requests::{AddressQuery, MemberRequest},
     context::lookups::has_address,
 };
 
@@ -47,7 +47,8 @@ const RETRY_EVERY: Duration = Duration::from_millis(100);
 impl AddressLeases {
     /// Executes an operation that needs addresses of a network. If other nodes have leased all free addresses, requests one from them
     /// and repeats the operation.
-    pub(crate) async fn with_free_address<T, F>(
+    #[doc(hidden)]
+    pub async fn with_free_address<T, F>(
         &self,
         network: &NetworkRecord,
         attempt: impl Fn() -> F,

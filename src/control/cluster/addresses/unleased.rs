@@ -11,7 +11,8 @@ use crate::{AddressLeases, ControllerError};
 
 impl AddressLeases {
     /// Finds addresses as for an endpoint, and returns their leases. Another node may lease them again at any time.
-    pub(crate) async fn unlease(
+    #[doc(hidden)]
+    pub async fn unlease(
         &self,
         network: &NetworkRecord,
         wanted: &[IpAddr],

@@ -12,11 +12,11 @@ use futures_util::FutureExt;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
     netdb::WriteError,
 };
 use weft_driver::{Driver, DriverError, NodePlace, Registry, RegistryKind, Scope, TableInterest};
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 use weft_store::{NetworkIntent, StoredEndpoint};
 use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 
@@ -28,7 +28,6 @@ use super::{
         faults::FaultReporter, local_store::LocalStore, network_locks::NetworkLocks,
         setup_state::SetupState,
     },
-    endpoints::sandboxes,
     error::ignore_refusal,
     feature::NetworkFeatures,
     ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
@@ -99,20 +98,12 @@ impl NetworkAttachments {
     /// Marks the stored endpoints whose sandbox does not exist as not joined. It takes no locks, so it must end before the
     /// controller runs and receives requests.
     pub async fn check_sandboxes(&self) -> Result<(), ControllerError> {
-        sandboxes::check_sandboxes(&self.store, None).await
-    }
-
-    /// Like [`Self::check_sandboxes`], but keeps an endpoint if its sandbox has lost only its path.
-    #[doc(hidden)]
-    pub async fn check_sandboxes_in(
-        &self,
-        dataplane: &dyn weft_dataplane::Dataplane,
-    ) -> Result<(), ControllerError> {
-        sandboxes::check_sandboxes(&self.store, Some(dataplane)).await
+        self.features.extension()?.check_sandboxes().await
     }
 
     /// Sets up a network and keeps it until `removed`, then removes it. Both steps are retried until they succeed.
-    pub(super) async fn serve_network(
+    #[doc(hidden)]
+    pub async fn serve_network(
         self,
         record: watch::Receiver<NetworkRecord>,
         removed: CancellationToken,
@@ -223,7 +214,7 @@ impl NetworkAttachments {
             let sandboxes = async {
                 tokio::select! {
                     () = self.leave_with_sandboxes(&*ready.driver, network) => {}
-                    () = Box::pin(self.endpoints.expire_abandoned(network)) => {}
+                    () = self.expire_abandoned(network) => {}
                     () = ready.session.cancelled() => {}
                 }
             };
@@ -432,7 +423,7 @@ impl NetworkAttachments {
         driver.create_endpoint(&endpoint.record).await?;
         if endpoint.joined {
             let (now, joined) = self.endpoints.join_on_driver(driver, endpoint).await?;
-            self.endpoints
+            (self.features.extension()?)
                 .restore_interface(driver, &now.record, joined)
                 .await?;
         }
@@ -465,6 +456,14 @@ impl NetworkAttachments {
             let endpoint = driver.next_lost_sandbox(network.id).await;
             Box::pin(self.endpoints.leave_lost_sandbox(network, endpoint)).await;
         }
+    }
+
+    /// Does not end.
+    async fn expire_abandoned(&self, network: &NetworkRecord) {
+        if let Ok(extension) = self.features.extension() {
+            extension.expire_abandoned(network).await;
+        }
+        std::future::pending::<()>().await;
     }
 
     async fn tear_down_with_retries(&self, network: &NetworkRecord) {

@@ -3,19 +3,17 @@
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    hosts,
     model::{EndpointId, NetworkId, NetworkRecord},
     tables::NETWORKS,
 };
 use weft_driver::RegistryError;
-use weft_rules::{
-    diagnosis::fault::{FaultCode, FaultSubject},
-    services::hosts,
-};
 use weft_store::{NetworkIntent, Store};
 use weft_transport::Stopped;
 
 use crate::{
-    ControllerError, NetworkAttachments, cluster::bench::coordinator_of, error::ignore_refusal,
+    ControllerError, NetworkAttachments, calls::bench::coordinator_of, error::ignore_refusal,
 };
 
 /// Interval of the check. It is long enough for existing networks to be synced before.
@@ -44,7 +42,8 @@ impl NetworkAttachments {
         }
     }
 
-    pub(crate) async fn sweep_now(&self) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn sweep_now(&self) -> Result<(), ControllerError> {
         let of_networks = self.store.access(|store| {
             let endpoints = store.endpoints()?.into_iter();
             let intended = store.endpoint_intents()?.into_iter();

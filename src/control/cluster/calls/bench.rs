@@ -1,5 +1,7 @@
 //! What the nodes exchange about a benchmark.
 
+use std::time::Duration;
+
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,7 +14,7 @@ use weft_core::{
 pub const BENCH_NETWORK: &str = "weft-bench";
 
 /// The option of that network with the id of the coordinator. Drivers ignore options with a dot.
-pub(crate) const COORDINATOR_OPTION: &str = keys::COORDINATOR;
+pub const COORDINATOR_OPTION: &str = keys::COORDINATOR;
 
 /// What a benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Encode, Decode)]
@@ -44,18 +46,61 @@ pub struct BenchPlan {
     pub timeout_ms: u32,
 }
 
+impl BenchPlan {
+    /// Returns the number of phases, each with `count` changes: the writes, or the joins and the leaves.
+    pub fn phases(&self) -> u32 {
+        match self.kind {
+            BenchKind::Convergence => 1,
+            BenchKind::Endpoints => 2,
+        }
+    }
+
+    /// Returns the names of the measured series, ordered by phase.
+    #[doc(hidden)]
+    pub fn series(&self) -> &'static [&'static str] {
+        match self.kind {
+            BenchKind::Convergence => &["entry"],
+            BenchKind::Endpoints => &[
+                "join: entry",
+                "join: route",
+                "join: name",
+                "leave: entry",
+                "leave: route",
+                "leave: name",
+            ],
+        }
+    }
+
+    /// Returns the number of times that each node records.
+    #[doc(hidden)]
+    pub fn arrivals(&self) -> usize {
+        self.series().len() * self.count as usize
+    }
+
+    /// Returns the time from the start of a phase until a change is due.
+    #[doc(hidden)]
+    pub fn due(&self, change: u32) -> Duration {
+        Duration::from_secs(change.into()) / self.rate.max(1)
+    }
+
+    #[doc(hidden)]
+    pub fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms.into())
+    }
+}
+
 /// What each node knows about a run.
 #[derive(Clone, Encode, Decode)]
-pub(crate) struct BenchJob {
-    pub(crate) network: NetworkId,
-    pub(crate) plan: BenchPlan,
+pub struct BenchJob {
+    pub network: NetworkId,
+    pub plan: BenchPlan,
     /// The ids of the endpoints that join and leave.
-    pub(crate) endpoints: Vec<EndpointId>,
+    pub endpoints: Vec<EndpointId>,
 }
 
 /// Request of the coordinator to a node. The answer is a [`BenchReply`](crate::bench::BenchReply). Each can be repeated.
 #[derive(Clone, Encode, Decode)]
-pub(crate) enum BenchRequest {
+pub enum BenchRequest {
     /// Starts to record, once at least `attached` nodes are attached to the network.
     Record { job: BenchJob, attached: u32 },
     /// Requests the time.
@@ -74,7 +119,7 @@ pub(crate) enum BenchRequest {
 }
 
 /// Returns the coordinator, if this is the network of a benchmark.
-pub(crate) fn coordinator_of(network: &NetworkRecord) -> Option<NodeId> {
+pub fn coordinator_of(network: &NetworkRecord) -> Option<NodeId> {
     let option = network.options.get(COORDINATOR_OPTION);
     let option = option.filter(|_| network.name.as_str() == BENCH_NETWORK);
     option?.parse().ok()

@@ -6,7 +6,7 @@ use weft_transport::streams::{CallRejection, StreamError};
 
 /// Why a node has not given the expected answer. The text continues a sentence about the node.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
+pub enum AskError {
     /// The failure detector considers the node down.
     #[error("it is down")]
     Down,
@@ -29,7 +29,7 @@ pub(crate) enum AskError {
 
 impl AskError {
     /// Returns whether the request or its answer may have been lost on the way.
-    pub(crate) fn is_of_network(&self) -> bool {
+    pub fn is_of_network(&self) -> bool {
         matches!(
             self,
             Self::TimedOut(_)

@@ -27,7 +27,7 @@ const FORWARD_WITHIN: Duration = Duration::from_secs(10);
 
 /// Sends requests directly, and after a failure also through another member.
 #[derive(Clone, Debug)]
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     handle: Handle,
     dialer: Dialer,
     /// The node that did not answer the last direct request that could have been forwarded.
@@ -35,7 +35,7 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    pub(crate) fn new(handle: &Handle, dialer: &Dialer) -> Self {
+    pub fn new(handle: &Handle, dialer: &Dialer) -> Self {
         Self {
             handle: handle.clone(),
             dialer: dialer.clone(),
@@ -94,7 +94,7 @@ impl Forwarder {
     }
 
     /// Sends a request only through another member. Returns `None` without an answer.
-    pub(crate) async fn call_indirectly(
+    pub async fn call_indirectly(
         &self,
         to: NodeId,
         request: &MemberRequest,

@@ -5,10 +5,11 @@
 //!
 //! **Invariant:** the result has every node that was to be asked. The caller decides what a missing answer means for its operation.
 
-pub(super) mod bench;
-pub(super) mod error;
-pub(super) mod forward;
-pub(super) mod requests;
+pub mod bench;
+pub mod error;
+pub mod forward;
+pub(crate) mod queries;
+pub mod requests;
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,7 @@ use weft_transport::{
     streams::{Dialer, Service},
 };
 
-pub(crate) use self::error::AskError;
+pub use self::error::AskError;
 use self::requests::MemberRequest;
 use crate::{Context, ControllerError, Dependencies};
 
@@ -37,7 +38,7 @@ pub(crate) type NodeAnswers<T> = BTreeMap<NodeId, Result<T, AskError>>;
 
 /// What a request causes on a node. It limits how many nodes are asked at the same time; the others are asked afterwards.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum RequestLoad {
+pub enum RequestLoad {
     /// The node reports its state.
     Report,
     /// The node applies a change, or takes part in a benchmark.
@@ -57,7 +58,7 @@ impl RequestLoad {
 }
 
 /// Calls `ask` for each live node. A node with `None` is down, and is not asked.
-pub(crate) fn ask_all<'a, N, T, F>(
+pub fn ask_all<'a, N, T, F>(
     nodes: impl IntoIterator<Item = (NodeId, Option<N>)>,
     load: RequestLoad,
     ask: impl Fn(N) -> F,
@@ -81,7 +82,7 @@ where
 }
 
 /// Limits a call by a deadline that all nodes share, so that the time in the queue counts.
-pub(crate) async fn answer_by<T>(
+pub async fn answer_by<T>(
     deadline: Instant,
     call: impl Future<Output = Result<T, AskError>>,
 ) -> Result<T, AskError> {
@@ -99,14 +100,14 @@ pub(crate) fn answered<T>(answers: NodeAnswers<T>) -> BTreeMap<NodeId, T> {
 
 /// Sends requests to members.
 #[derive(Clone)]
-pub(crate) struct ClusterClient {
+pub struct ClusterClient {
     context: Context,
     handle: Handle,
     dialer: Dialer,
 }
 
 impl ClusterClient {
-    pub(crate) fn new(parts: &Dependencies, context: &Context) -> Self {
+    pub fn new(parts: &Dependencies, context: &Context) -> Self {
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
@@ -115,7 +116,7 @@ impl ClusterClient {
     }
 
     /// Calls [`ask_all`] for the admitted members, this node included. Returns the results in the order of the names.
-    pub(crate) async fn ask_members<T, F>(
+    pub async fn ask_members<T, F>(
         &self,
         load: RequestLoad,
         ask: impl Fn(MemberView) -> F,
@@ -131,7 +132,7 @@ impl ClusterClient {
     }
 
     /// Sends a request to another node, and decodes the answer.
-    pub(crate) async fn ask<T: Decode<()>>(
+    pub async fn ask<T: Decode<()>>(
         &self,
         node: NodeId,
         address: SocketAddr,
@@ -143,7 +144,7 @@ impl ClusterClient {
     }
 
     /// Sends a request to another node, and returns the bytes of the answer.
-    pub(crate) async fn call(
+    pub async fn call(
         &self,
         node: NodeId,
         address: SocketAddr,

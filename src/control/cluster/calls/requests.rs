@@ -16,7 +16,7 @@ use super::bench::BenchRequest;
 
 /// Request of a member to another one.
 #[derive(Encode, Decode)]
-pub(crate) enum MemberRequest {
+pub enum MemberRequest {
     /// Requests the keyring.
     Ring,
     /// Asks the member to fetch the keyring if its own is older than this version. The answer is its version afterwards.
@@ -59,7 +59,7 @@ pub(crate) enum MemberRequest {
 /// Answer to [`MemberRequest::Ring`] and [`MemberRequest::Authorities`]. Only voters have this data, and they
 /// [sign](weft_transport::trust::CaSigned) it.
 #[derive(Encode, Decode)]
-pub(crate) enum VoterReply<T> {
+pub enum VoterReply<T> {
     /// The answer of a voter.
     Has(T),
     /// The node is no voter. This is the leader that it knows.
@@ -70,48 +70,54 @@ pub(crate) enum VoterReply<T> {
 
 /// A request that a member forwards.
 #[derive(Encode, Decode)]
-pub(crate) struct ForwardedRequest {
-    pub(crate) to: NodeId,
-    pub(crate) service: u8,
-    pub(crate) request: Vec<u8>,
+pub struct ForwardedRequest {
+    pub to: NodeId,
+    pub service: u8,
+    pub request: Vec<u8>,
 }
 
 /// A request to a node for an address of its leases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct AddressQuery {
-    pub(crate) network: NetworkId,
-    pub(crate) wanted: WantedAddress,
+pub struct AddressQuery {
+    pub network: NetworkId,
+    pub wanted: WantedAddress,
 }
 
 /// Asks a node whether these options of a network are in effect.
 #[derive(Clone, Encode, Decode)]
-pub(crate) struct OptionsQuery {
-    pub(crate) network: NetworkId,
-    pub(crate) driver: Name,
-    pub(crate) options: Options,
+pub struct OptionsQuery {
+    pub network: NetworkId,
+    pub driver: Name,
+    pub options: Options,
 }
 
 /// A change that a node must apply before it answers.
 #[derive(Clone, Encode, Decode)]
-pub(crate) enum EffectQuery {
+pub enum EffectQuery {
     /// A service has this record; `None` after its removal.
     Service((NetworkId, Name), Option<ServiceRecord>),
     /// The option for the hosts of a network has this value.
     Hosts(NetworkId, Option<String>),
 }
 
+/// The answer to [`MemberRequest::Effect`] and [`MemberRequest::NetworkOptions`].
+pub type EffectAnswer = Result<(), String>;
+
+/// The ports of a [`PortQuery`] that the settings of the node allow, or why it cannot open one.
+pub type PortAnswer = Result<BTreeSet<Port>, String>;
+
 /// Asks a node whether it can publish ports.
 #[derive(Clone, Encode, Decode)]
-pub(crate) struct PortQuery {
-    pub(crate) ports: BTreeSet<Port>,
+pub struct PortQuery {
+    pub ports: BTreeSet<Port>,
     /// The addresses of hosts; empty: all.
-    pub(crate) on: BTreeSet<IpAddr>,
+    pub on: BTreeSet<IpAddr>,
     /// Whether a user's command is the cause. Only then does the node try a port again that was in use.
-    pub(crate) is_command: bool,
+    pub is_command: bool,
 }
 
 impl PortQuery {
-    pub(crate) fn new(spec: &ServiceSpec, is_command: bool) -> Self {
+    pub fn new(spec: &ServiceSpec, is_command: bool) -> Self {
         Self {
             ports: spec.publish.iter().map(|mapping| mapping.port).collect(),
             on: spec.on.clone(),

@@ -104,7 +104,8 @@ impl Context {
     }
 
     /// Fails unless a node can be removed.
-    pub(crate) async fn require_member_table(&self) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn require_member_table(&self) -> Result<(), ControllerError> {
         if self.finds_allocator().await? {
             return Ok(());
         }
@@ -167,7 +168,8 @@ impl Context {
     }
 
     /// Requests the registration of this node, and waits for it. The caller must have no lock.
-    pub(crate) async fn until_registered(&self) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn until_registered(&self) -> Result<(), ControllerError> {
         if self.has_tokens() {
             return Ok(());
         }

@@ -43,7 +43,8 @@ impl Context {
     }
 
     /// See [`Agent::barrier`](weft_agent::Agent::barrier).
-    pub(crate) async fn barrier(
+    #[doc(hidden)]
+    pub async fn barrier(
         &self,
         network: NetworkId,
         limit: Duration,

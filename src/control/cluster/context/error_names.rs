@@ -7,8 +7,7 @@ use weft_core::{
     allocator::AllocatorError,
     model::{EndpointId, Name, NetworkId},
 };
-use weft_dataplane::DataplaneError;
-use weft_driver::DriverError;
+use weft_driver::{DataplaneError, DriverError};
 
 use crate::{Context, ControllerError, error::allocator};
 
@@ -35,7 +34,8 @@ impl Context {
     }
 
     /// Returns the same error with a text that contains names instead of ids.
-    pub(crate) async fn with_names(&self, refused: ControllerError) -> ControllerError {
+    #[doc(hidden)]
+    pub async fn with_names(&self, refused: ControllerError) -> ControllerError {
         let refused = self.name_owner(refused).await;
         if let ControllerError::Refused(refused) = refused {
             return self.name_allocator_error(refused).await;

@@ -12,16 +12,16 @@ use futures_util::{
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_agent::Agent;
 pub use weft_agent::faults::Faults;
-pub(crate) use weft_agent::faults::{FaultInputs, FaultReporter, log_fault};
-use weft_rules::diagnosis::fault::NodeFault;
+pub use weft_agent::faults::{FaultInputs, FaultReporter, log_fault};
+use weft_core::diagnosis::fault::NodeFault;
 
 use crate::ControllerError;
 
 /// The answer of a [`FaultSource`].
-pub(crate) type FoundFaults<'a> = BoxFuture<'a, Result<Vec<NodeFault>, ControllerError>>;
+pub type FoundFaults<'a> = BoxFuture<'a, Result<Vec<NodeFault>, ControllerError>>;
 
 /// A feature that can have faults.
-pub(crate) trait FaultSource: Send + Sync {
+pub trait FaultSource: Send + Sync {
     /// Returns the current faults. Each request for the status calls it, so it must not wait for other nodes or programs.
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a>;
 }
@@ -30,12 +30,12 @@ pub(crate) trait FaultSource: Send + Sync {
 ///
 /// The features own their sources. Many sources have the context, so a strong reference would be a cycle that keeps the data file open.
 #[derive(Clone, Default)]
-pub(crate) struct FaultRegistry(Arc<Mutex<Vec<Weak<dyn FaultSource>>>>);
+pub struct FaultRegistry(Arc<Mutex<Vec<Weak<dyn FaultSource>>>>);
 
 impl FaultRegistry {
     /// Adds a source until the returned reference and its clones are dropped.
     #[must_use]
-    pub(crate) fn register<S: FaultSource + 'static>(&self, source: S) -> Arc<S> {
+    pub fn register<S: FaultSource + 'static>(&self, source: S) -> Arc<S> {
         let source = Arc::new(source);
         lock(&self.0).push(Arc::<S>::downgrade(&source));
         source
@@ -43,7 +43,7 @@ impl FaultRegistry {
 
     /// Adds a source for one background task.
     #[must_use]
-    pub(crate) fn reporter(&self) -> Arc<FaultReporter> {
+    pub fn reporter(&self) -> Arc<FaultReporter> {
         self.register(FaultReporter::default())
     }
 
@@ -75,7 +75,7 @@ impl FaultSource for Agent {
 }
 
 /// Returns the answer of a source that does not wait.
-pub(crate) fn known_faults(faults: Vec<NodeFault>) -> FoundFaults<'static> {
+pub fn known_faults(faults: Vec<NodeFault>) -> FoundFaults<'static> {
     ready(Ok(faults)).boxed()
 }
 
@@ -84,15 +84,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns whether a warning of the data plane concerns the subnets of this network. The status in the API has only the texts.
-pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
-    warning.contains(&format!(" of network {network} "))
-}
-
 #[cfg(test)]
 mod tests {
-    use weft_core::node::NodeStats;
-    use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
+    use weft_core::{
+        diagnosis::fault::{FaultCode, FaultSubject},
+        node::NodeStats,
+    };
 
     use super::*;
 

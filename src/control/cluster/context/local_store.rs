@@ -11,12 +11,12 @@ use crate::ControllerError;
 
 /// The data file of this node.
 #[derive(Clone)]
-pub(crate) struct LocalStore {
+pub struct LocalStore {
     store: Store,
 }
 
 impl LocalStore {
-    pub(crate) fn new(store: &Store) -> Self {
+    pub fn new(store: &Store) -> Self {
         Self {
             store: store.clone(),
         }
@@ -26,7 +26,7 @@ impl LocalStore {
     ///
     /// `work` continues if the future is dropped, and then the caller's locks no longer protect it. So a write that needs a lock or a
     /// later step belongs in [`Context::run_in_task`](super::Context::run_in_task).
-    pub(crate) async fn access<T: Send + 'static>(
+    pub async fn access<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ControllerError> {
@@ -38,7 +38,7 @@ impl LocalStore {
     }
 
     /// Queries the endpoints of this node. Needs another thread only if they are not in memory.
-    pub(crate) async fn query_endpoints<T: Send + 'static>(
+    pub async fn query_endpoints<T: Send + 'static>(
         &self,
         query: impl Fn(&EndpointIndex) -> T + Send + 'static,
     ) -> Result<T, ControllerError> {
@@ -49,7 +49,7 @@ impl LocalStore {
     }
 
     /// Returns the stored endpoints of this node in a network.
-    pub(crate) async fn own_endpoints(
+    pub async fn own_endpoints(
         &self,
         network: NetworkId,
     ) -> Result<Vec<StoredEndpoint>, ControllerError> {
@@ -83,7 +83,7 @@ impl LocalStore {
         own.await
     }
 
-    pub(crate) async fn own_endpoint_by_id(
+    pub async fn own_endpoint_by_id(
         &self,
         network: NetworkId,
         id: EndpointId,
@@ -94,7 +94,7 @@ impl LocalStore {
         Ok(found.filter(|found| found.record.network == network))
     }
 
-    pub(crate) async fn own_endpoint_named(
+    pub async fn own_endpoint_named(
         &self,
         network: NetworkId,
         name: Name,
@@ -103,7 +103,7 @@ impl LocalStore {
             .await
     }
 
-    pub(crate) async fn own_endpoint_at(
+    pub async fn own_endpoint_at(
         &self,
         network: NetworkId,
         address: IpAddr,
@@ -113,7 +113,7 @@ impl LocalStore {
     }
 
     /// Returns whether an engine has reserved the address. Then it is not free after the removal of its endpoint.
-    pub(crate) async fn is_reserved(
+    pub async fn is_reserved(
         &self,
         network: NetworkId,
         address: IpAddr,

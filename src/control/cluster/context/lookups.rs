@@ -8,10 +8,10 @@ use std::{
 use weft_agent::members::capabilities;
 use weft_core::{
     model::{EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId},
+    overlay::is_encrypted,
     tables::{ENDPOINTS, NETWORKS, Row},
 };
 use weft_driver::Joined;
-use weft_rules::overlay::is_encrypted;
 use weft_store::StoredEndpoint;
 
 use super::OVERLAY;
@@ -64,7 +64,8 @@ impl Context {
             .collect())
     }
 
-    pub(crate) fn view(&self, stored: &StoredEndpoint, joined: Option<Joined>) -> EndpointView {
+    #[doc(hidden)]
+    pub fn view(&self, stored: &StoredEndpoint, joined: Option<Joined>) -> EndpointView {
         EndpointView {
             record: stored.record.clone(),
             node: self.node,
@@ -88,7 +89,8 @@ impl Context {
     }
 
     /// Returns the network with a name or an id, or else all.
-    pub(crate) async fn one_network_or_all(
+    #[doc(hidden)]
+    pub async fn one_network_or_all(
         &self,
         wanted: Option<&str>,
     ) -> Result<Vec<NetworkRecord>, ControllerError> {
@@ -140,7 +142,8 @@ impl Context {
     }
 
     /// Returns `ENDPOINT@NODE` for each endpoint.
-    pub(crate) async fn endpoint_labels<const N: usize>(
+    #[doc(hidden)]
+    pub async fn endpoint_labels<const N: usize>(
         &self,
         rows: [&Row<EndpointId, EndpointRecord>; N],
     ) -> Result<[String; N], ControllerError> {
@@ -155,7 +158,8 @@ impl Context {
 
     /// Returns the names of the admitted members. With a shared secret, these are the registered and the live nodes, but no light nodes:
     /// those have no part in networks.
-    pub(crate) async fn admitted_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn admitted_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
         let mut names = self.registered_names().await?;
         if !self.has_tokens() {
             let mut live = self.node_names().await?;
@@ -166,15 +170,29 @@ impl Context {
         Ok(names)
     }
 
+    /// Returns the names of nodes, or the id of a node without a name.
+    #[doc(hidden)]
+    pub async fn names_of(
+        &self,
+        nodes: BTreeSet<NodeId>,
+    ) -> Result<BTreeSet<Name>, ControllerError> {
+        let mut names = self.admitted_names().await?;
+        let name = |node: NodeId| {
+            let id = || Name::new(&node.to_string()).expect("hexadecimal digits are a name");
+            names.remove(&node).unwrap_or_else(id)
+        };
+        Ok(nodes.into_iter().map(name).collect())
+    }
+
     /// Returns the members in the state of the allocator.
-    pub(crate) async fn registered_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn registered_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
         Ok(self.agent.registered_names().await?)
     }
 
     /// Returns the capabilities of all live nodes but the light ones.
-    pub(crate) async fn node_capabilities(
-        &self,
-    ) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn node_capabilities(&self) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
         let mut published = capabilities::of_live_nodes(&self.handle).await?;
         published.retain(|_, has| !capabilities::is_light(has));
         Ok(published)
@@ -194,7 +212,7 @@ pub(super) fn select_network<'a>(
     })
 }
 
-pub(crate) fn has_address(record: &EndpointRecord, network: NetworkId, address: IpAddr) -> bool {
+pub fn has_address(record: &EndpointRecord, network: NetworkId, address: IpAddr) -> bool {
     record.network == network && record.addresses().any(|has| has.0.addr() == address)
 }
 
@@ -204,7 +222,7 @@ pub(crate) fn is_plain(network: &NetworkRecord) -> bool {
 }
 
 /// Returns the requested address for each family of the network.
-pub(crate) fn address_requests(
+pub fn address_requests(
     network: &NetworkRecord,
     wanted: &[IpAddr],
 ) -> Result<Vec<(Family, Option<IpAddr>)>, ControllerError> {

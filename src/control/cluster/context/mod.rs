@@ -2,40 +2,33 @@
 
 mod agent_store;
 mod allocator;
-pub(super) mod barrier;
+pub mod barrier;
 mod disconnected;
-pub(crate) mod disk_faults;
+pub mod disk_faults;
 mod error_names;
-pub(super) mod faults;
-pub(super) mod host_guard;
-pub(super) mod local_store;
-pub(super) mod lookups;
-pub(super) mod network_locks;
+pub mod faults;
+pub mod local_store;
+pub mod lookups;
+pub mod network_locks;
 mod readiness;
-pub(super) mod setup_state;
-pub(super) mod tasks;
+pub mod setup_state;
+pub mod tasks;
 
-use std::{
-    collections::BTreeMap,
-    future::Future,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-pub(crate) use weft_agent::VERSION;
 use weft_agent::{Agent, Defects};
 use weft_core::{
     allocator::{Action, ActionResult, AllocatorError},
+    diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
     wire::founding::Founding,
 };
-use weft_dataplane::{Dataplane, defects};
+use weft_driver::defects;
 use weft_raft::{ProposeError, Raft};
-use weft_rules::diagnosis::fault::NodeFault;
 use weft_transport::{
     Handle,
     clock::{self, Clock},
@@ -48,7 +41,7 @@ use self::{
 use super::{ControllerError, Dependencies, Setup};
 
 /// The data plane of this driver is part of the node's status.
-pub(crate) const OVERLAY: &str = "overlay";
+pub const OVERLAY: &str = "overlay";
 
 /// How long other operations wait for the setup of a network.
 const SETUP_DEADLINE: Duration = Duration::from_secs(5);
@@ -78,7 +71,6 @@ pub struct Context {
     disconnected: Arc<Disconnections>,
     disk_faults: Arc<disk_faults::DiskFaults>,
     monitor: TaskMonitor,
-    dataplane: Arc<OnceLock<Arc<dyn Dataplane>>>,
 }
 
 impl Context {
@@ -115,16 +107,17 @@ impl Context {
             disk_faults: faults.register(disk_faults::DiskFaults::new(&parts.store)),
             faults,
             monitor: TaskMonitor::default(),
-            dataplane: Arc::default(),
         }
     }
 
     /// Returns the id of this node.
-    pub(super) fn node(&self) -> NodeId {
+    #[doc(hidden)]
+    pub fn node(&self) -> NodeId {
         self.node
     }
 
-    pub(super) fn cluster(&self) -> ClusterId {
+    #[doc(hidden)]
+    pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
@@ -164,7 +157,8 @@ impl Context {
     }
 
     /// Returns the registry with which features register their faults.
-    pub(super) fn faults(&self) -> &FaultRegistry {
+    #[doc(hidden)]
+    pub fn faults(&self) -> &FaultRegistry {
         &self.faults
     }
 
@@ -172,18 +166,9 @@ impl Context {
         self.disk_faults.fault().await
     }
 
-    pub(super) fn monitor(&self) -> &TaskMonitor {
+    #[doc(hidden)]
+    pub fn monitor(&self) -> &TaskMonitor {
         &self.monitor
-    }
-
-    /// Returns `None` on a node without a data plane, whose endpoints send no packets.
-    pub(super) fn dataplane(&self) -> Option<&Arc<dyn Dataplane>> {
-        self.dataplane.get()
-    }
-
-    /// Lets this node program the kernel. Must be called before the controller runs.
-    pub(super) fn set_dataplane(&self, dataplane: Arc<dyn Dataplane>) {
-        self.dataplane.get_or_init(|| dataplane);
     }
 
     /// Follows the setup state of each network on this node.
@@ -197,22 +182,26 @@ impl Context {
     }
 
     /// Reads the monotonic clock.
-    pub(super) fn now(&self) -> Instant {
+    #[doc(hidden)]
+    pub fn now(&self) -> Instant {
         self.clock.now().instant
     }
 
     /// Reads the monotonic clock and the wall clock.
-    pub(super) fn time(&self) -> Now {
+    #[doc(hidden)]
+    pub fn time(&self) -> Now {
         self.clock.now()
     }
 
     /// Waits until the running operations have ended.
-    pub(super) async fn drain(&self) {
+    #[doc(hidden)]
+    pub async fn drain(&self) {
         self.agent.operations.drain().await;
     }
 
     /// Runs `work` to its end even if the caller stops waiting. Fails only after a panic, or if the daemon stops.
-    pub(super) async fn run_in_task<T: Send + 'static>(
+    #[doc(hidden)]
+    pub async fn run_in_task<T: Send + 'static>(
         &self,
         work: BoxFuture<'static, T>,
     ) -> Result<T, ControllerError> {
@@ -220,7 +209,8 @@ impl Context {
     }
 
     /// As [`Self::run_in_task`], and replaces the ids in the error of `work` by names.
-    pub(super) async fn run_to_completion<T: Send + 'static>(
+    #[doc(hidden)]
+    pub async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ControllerError>> + Send + 'static,
     ) -> Result<T, ControllerError> {
@@ -231,25 +221,22 @@ impl Context {
     }
 
     /// Finds a network, and waits until it is set up on this node.
-    pub(super) async fn ready_network(
-        &self,
-        wanted: &str,
-    ) -> Result<NetworkRecord, ControllerError> {
+    #[doc(hidden)]
+    pub async fn ready_network(&self, wanted: &str) -> Result<NetworkRecord, ControllerError> {
         let record = self.network(wanted).await?;
         self.ready(record).await
     }
 
     /// Waits until a network is set up on this node. Returns `false` after the time limit.
-    pub(super) async fn until_ready(&self, network: NetworkId) -> bool {
+    #[doc(hidden)]
+    pub async fn until_ready(&self, network: NetworkId) -> bool {
         let is_ready = |setup: Option<&Setup>| setup == Some(&Setup::Ready);
         self.until(network, SETUP_DEADLINE, is_ready).await
     }
 
     /// Waits until a network is set up on this node.
-    pub(super) async fn ready(
-        &self,
-        record: NetworkRecord,
-    ) -> Result<NetworkRecord, ControllerError> {
+    #[doc(hidden)]
+    pub async fn ready(&self, record: NetworkRecord) -> Result<NetworkRecord, ControllerError> {
         if self.until_ready(record.id).await {
             return Ok(record);
         }
@@ -266,14 +253,16 @@ impl Context {
         })
     }
 
-    pub(super) fn setup(&self, network: NetworkId) -> Setup {
+    #[doc(hidden)]
+    pub fn setup(&self, network: NetworkId) -> Setup {
         let setups = self.setups.borrow();
         let setup = setups.get(&network).cloned();
         setup.unwrap_or(Setup::Pending { reason: None })
     }
 
     /// Waits until the setup state of a network fulfils a condition. Returns `false` after the time limit.
-    pub(super) async fn until(
+    #[doc(hidden)]
+    pub async fn until(
         &self,
         network: NetworkId,
         deadline: Duration,
@@ -286,7 +275,7 @@ impl Context {
 }
 
 /// Proposes an action to the Raft leader.
-pub(super) async fn propose(raft: &Raft, action: Action) -> Result<ActionResult, ControllerError> {
+pub async fn propose(raft: &Raft, action: Action) -> Result<ActionResult, ControllerError> {
     raft.propose(action).await.map_err(proposal_error)
 }
 
@@ -308,7 +297,7 @@ pub(super) fn proposal_error(error: ProposeError) -> ControllerError {
 }
 
 /// Creates a random number generator for secrets, seeded by the operating system.
-pub(super) fn entropy() -> StdRng {
+pub fn entropy() -> StdRng {
     let mut seed = [0; 32];
     for part in seed.chunks_exact_mut(size_of::<u64>()) {
         part.copy_from_slice(&clock::seed().to_le_bytes());

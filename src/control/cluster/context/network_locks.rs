@@ -14,9 +14,9 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_agent::tables::EntryLocks;
 use weft_core::{
     allocator::LeaseClient,
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{NetworkId, Prefix},
 };
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 
 use super::faults::{FaultInputs, FaultSource, FoundFaults};
 
@@ -25,7 +25,7 @@ const STUCK_AFTER: Duration = Duration::from_mins(2);
 
 /// The locks of all networks.
 #[derive(Debug, Default)]
-pub(crate) struct NetworkLocks {
+pub struct NetworkLocks {
     leases: Mutex<BTreeMap<NetworkId, LeaseLock>>,
     entries: Arc<EntryLocks>,
 }
@@ -46,7 +46,7 @@ impl NetworkLocks {
     }
 
     /// Locks a network: no other task changes its endpoints on this node until the guard is dropped.
-    pub(crate) async fn lock(&self, network: NetworkId) -> OwnedMutexGuard<LeaseClient> {
+    pub async fn lock(&self, network: NetworkId) -> OwnedMutexGuard<LeaseClient> {
         let leases = self.leases().entry(network).or_default().request();
         self.acquired(network, leases.lock_owned().await)
     }
@@ -82,7 +82,7 @@ impl NetworkLocks {
     }
 
     /// Returns whether other operations wait for the lock that the caller holds.
-    pub(crate) fn has_waiters(&self, network: NetworkId) -> bool {
+    pub fn has_waiters(&self, network: NetworkId) -> bool {
         self.leases()
             .get(&network)
             .is_some_and(|lock| lock.users() > 1)

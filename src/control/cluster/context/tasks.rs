@@ -10,21 +10,21 @@ use tokio_util::sync::CancellationToken;
 
 /// Starts tasks, and notices their panics. All clones share that state.
 #[derive(Clone, Default)]
-pub(crate) struct TaskMonitor {
+pub struct TaskMonitor {
     panicked: CancellationToken,
 }
 
 impl TaskMonitor {
     /// Runs `work` until it ends, or until the result is dropped.
     #[must_use]
-    pub(crate) fn spawn(&self, work: impl Future<Output: 'static> + Send + 'static) -> JoinSet<()> {
+    pub fn spawn(&self, work: impl Future<Output: 'static> + Send + 'static) -> JoinSet<()> {
         let mut task = JoinSet::new();
         self.spawn_on(&mut task, work);
         task
     }
 
     /// The same in an existing set.
-    pub(crate) fn spawn_on(
+    pub fn spawn_on(
         &self,
         tasks: &mut JoinSet<()>,
         work: impl Future<Output: 'static> + Send + 'static,
@@ -39,7 +39,7 @@ impl TaskMonitor {
         tasks.spawn(monitored.boxed());
     }
 
-    pub(crate) async fn until_panic(&self) {
+    pub async fn until_panic(&self) {
         self.panicked.cancelled().await;
     }
 }

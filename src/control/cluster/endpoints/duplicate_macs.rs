@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::FutureExt;
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Mac, NetworkRecord},
     tables::ENDPOINTS,
 };
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_transport::Handle;
 
 use crate::{

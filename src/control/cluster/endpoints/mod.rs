@@ -1,42 +1,28 @@
 //! Endpoints: created, joined, left and removed on their node; visible on all nodes after the join.
 
-mod abandoned;
 mod duplicate_macs;
-pub(super) mod engine;
-pub(super) mod ignored;
-pub(super) mod inspect;
-mod missing_addresses;
-pub(super) mod names;
-pub(super) mod podman;
-pub(super) mod properties;
-pub(super) mod publish;
-mod repair;
-pub(super) mod sandboxes;
-mod separate_volumes;
-mod taps;
-mod unused_keys;
+pub mod inspect;
+pub mod names;
+pub mod properties;
+pub mod publish;
+mod sandboxes;
 
-use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use weft_core::{
     allocator::LeaseClient,
     model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
     tables::describes_endpoints,
 };
-use weft_dataplane::DnsServers;
-use weft_dns::SandboxDns;
 use weft_driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope};
-use weft_rules::services::hosts;
 use weft_store::StoredEndpoint;
 use weft_transport::Handle;
 
 use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
-    EntryPublisher, IpamDrivers, SandboxRequest,
-    context::{
-        entropy, host_guard::HostGuard, local_store::LocalStore, network_locks::NetworkLocks,
-    },
-    endpoints::{names::with_aliases, sandboxes::remember_sandbox},
+    EntryPublisher, IpamDrivers,
+    context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
+    endpoints::names::with_aliases,
     feature::NetworkFeatures,
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
     networks::{encryption::check_plain_join, mtu},
@@ -53,15 +39,9 @@ pub struct Endpoints {
     publisher: Arc<EntryPublisher>,
     ipam: Arc<IpamDrivers>,
     addresses: Arc<AddressLeases>,
-    sandbox_dns: SandboxDns,
-    host_guard: HostGuard,
     features: NetworkFeatures,
     lost: sandboxes::LostSandboxes,
-    ignored: Arc<ignored::IgnoredInputs>,
-    podman: Arc<podman::PodmanNames>,
-    _unused_keys: Arc<unused_keys::UnusedKeys>,
     _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
-    _separate_volumes: Arc<separate_volumes::SeparateVolumes>,
 }
 
 impl Endpoints {
@@ -72,8 +52,6 @@ impl Endpoints {
         publisher: &EntryPublisher,
         ipam: &IpamDrivers,
         addresses: &AddressLeases,
-        sandbox_dns: &SandboxDns,
-        host_guard: &HostGuard,
         features: &NetworkFeatures,
     ) -> Self {
         Self {
@@ -85,29 +63,12 @@ impl Endpoints {
             publisher: Arc::new(publisher.clone()),
             ipam: Arc::new(ipam.clone()),
             addresses: Arc::new(addresses.clone()),
-            sandbox_dns: sandbox_dns.clone(),
-            host_guard: host_guard.clone(),
             features: features.clone(),
             lost: sandboxes::LostSandboxes::default(),
-            podman: context
-                .faults()
-                .register(podman::PodmanNames::new(LocalStore::new(&parts.store))),
-            _separate_volumes: context
-                .faults()
-                .register(separate_volumes::SeparateVolumes {
-                    context: context.clone(),
-                    handle: parts.handle.clone(),
-                }),
-            _unused_keys: context
-                .faults()
-                .register(unused_keys::UnusedKeys(LocalStore::new(&parts.store))),
             _duplicate_macs: context.faults().register(duplicate_macs::DuplicateMacs {
                 context: context.clone(),
                 handle: parts.handle.clone(),
             }),
-            ignored: context
-                .faults()
-                .register(ignored::IgnoredInputs::new(LocalStore::new(&parts.store))),
         }
     }
 
@@ -139,7 +100,10 @@ impl Endpoints {
         self.context.until_registered().await?;
         // The plugins of container runtimes choose the id.
         if request.id.is_some() {
-            self.make_room_for(&network, &request).await?;
+            self.features
+                .extension()?
+                .make_room_for(&network, &request)
+                .await?;
         }
         let attempt = || {
             let (this, of, request) = (self.clone(), network.clone(), request.clone());
@@ -158,23 +122,7 @@ impl Endpoints {
         let network = self.context.ready_network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .run_to_completion(async move { this.join_now(&network, &endpoint, None).await })
-            .await
-    }
-
-    /// As [`Self::join`], and moves the endpoint's interface into a sandbox.
-    ///
-    /// On failure, restores the previous state of the endpoint.
-    pub async fn enter(
-        &self,
-        network: &str,
-        endpoint: &str,
-        sandbox: SandboxRequest,
-    ) -> Result<EndpointView, ControllerError> {
-        let network = self.context.ready_network(network).await?;
-        let (this, endpoint) = (self.clone(), endpoint.to_owned());
-        self.context
-            .run_to_completion(async move { this.enter_now(&network, &endpoint, sandbox).await })
+            .run_to_completion(async move { this.join_now(&network, &endpoint).await })
             .await
     }
 
@@ -289,7 +237,8 @@ impl Endpoints {
 
     /// Creates an endpoint, which has no entries but those with its names, in the driver and on disk. The driver may replace its MAC
     /// address, unless the user or an IPAM driver depends on it.
-    async fn create_on_driver(
+    #[doc(hidden)]
+    pub async fn create_on_driver(
         &self,
         network: &NetworkRecord,
         endpoint: StoredEndpoint,
@@ -387,92 +336,23 @@ impl Endpoints {
             .await
     }
 
-    /// Joins an endpoint. `engines` is the sandbox to which a container engine will move it.
-    async fn join_now(
+    #[doc(hidden)]
+    pub async fn join_now(
         &self,
         network: &NetworkRecord,
         endpoint: &str,
-        engines: Option<&Path>,
     ) -> Result<EndpointView, ControllerError> {
-        if engines.is_some() {
-            self.until_names_known(network.id).await;
-        }
         let _lock = self.locks.lock(network.id).await;
         let stored = self.own_endpoint(network, endpoint).await?;
         let driver = self.driver(network).await?;
-        if let Some(path) = engines {
-            remember_sandbox(&self.store, stored.record.id, path).await?;
-        }
         let (now, joined) = self.join_on_driver(&*driver, stored).await?;
-        if let Some(sandbox) = engines {
-            driver.moved_by_engine(&now.record, &joined, sandbox).await;
-            self.serve_sandbox(&now.record, sandbox, DnsServers::Engine)
-                .await;
-        }
         tracing::info!(network = %network.name, endpoint = %now.record.name, "endpoint joined");
         Ok(self.context.view(&now, Some(joined)))
     }
 
-    async fn enter_now(
-        &self,
-        network: &NetworkRecord,
-        endpoint: &str,
-        request: SandboxRequest,
-    ) -> Result<EndpointView, ControllerError> {
-        let SandboxRequest {
-            place: sandbox,
-            has_default_route,
-        } = request;
-        self.until_names_known(network.id).await;
-        let _lock = self.locks.lock(network.id).await;
-        let before = self.own_endpoint(network, endpoint).await?;
-        let driver = self.driver(network).await?;
-        // A joined endpoint stays in its sandbox if it cannot be moved.
-        if !before.joined {
-            remember_sandbox(&self.store, before.record.id, &sandbox.path).await?;
-        }
-        let (now, mut joined) = self.join_on_driver(&*driver, before.clone()).await?;
-        if !has_default_route {
-            joined.gateways.clear();
-        }
-        let path = sandbox.path.display();
-        let moved = async {
-            let is_member = hosts::is_host(self.context.node(), now.record.id);
-            let _guarded = self
-                .host_guard
-                .protect(&sandbox, &joined, is_member)
-                .await?;
-            Ok(driver
-                .move_to_sandbox(&now.record, &joined, &sandbox)
-                .await?)
-        };
-        match moved.await {
-            Ok(name) => {
-                if before.joined {
-                    self.release_tap(before.record.id).await?;
-                    remember_sandbox(&self.store, before.record.id, &sandbox.path).await?;
-                }
-                self.serve_sandbox(&now.record, &sandbox.path, DnsServers::Any)
-                    .await;
-                tracing::info!(network = %network.name, endpoint = %now.record.name, sandbox = %path, %name, "endpoint joined in a sandbox");
-                let mut view = self.context.view(&now, Some(joined));
-                if let Some(sandbox) = &mut view.sandbox {
-                    sandbox.name = Some(name);
-                }
-                Ok(view)
-            }
-            Err(error) => {
-                if !before.joined {
-                    let left = self.publisher.unpublish(now).await?;
-                    driver.leave(network.id, left.record.id).await?;
-                }
-                Err(error)
-            }
-        }
-    }
-
     /// Connects the endpoint in its driver, and publishes it. On failure, reverts both.
-    pub(super) async fn join_on_driver(
+    #[doc(hidden)]
+    pub async fn join_on_driver(
         &self,
         driver: &dyn Driver,
         before: StoredEndpoint,
@@ -556,7 +436,10 @@ impl Endpoints {
     ) -> Result<EndpointView, ControllerError> {
         let stored = self.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
-        self.release_tap(stored.record.id).await?;
+        self.features
+            .extension()?
+            .before_leave(stored.record.id)
+            .await?;
         if let Some(driver) = self.installed_driver(network).await? {
             driver.leave(network.id, stored.record.id).await?;
         }
@@ -564,7 +447,8 @@ impl Endpoints {
         Ok(self.context.view(&stored, None))
     }
 
-    async fn leave_applied_now(
+    #[doc(hidden)]
+    pub async fn leave_applied_now(
         &self,
         network: &NetworkRecord,
         endpoint: &str,
@@ -594,7 +478,7 @@ impl Endpoints {
             None => return Ok(self.context.view(&left, None)),
             Some(_) => {}
         }
-        self.release_tap(id).await?;
+        self.features.extension()?.before_leave(id).await?;
         if let Some(driver) = self.installed_driver(network).await? {
             driver.leave(network.id, left.record.id).await?;
         }
@@ -602,7 +486,8 @@ impl Endpoints {
         Ok(self.context.view(&left, None))
     }
 
-    pub(super) async fn remove_now(
+    #[doc(hidden)]
+    pub async fn remove_now(
         &self,
         network: &NetworkRecord,
         endpoint: &str,
@@ -611,7 +496,8 @@ impl Endpoints {
         self.remove_locked(&mut leases, network, endpoint).await
     }
 
-    async fn remove_locked(
+    #[doc(hidden)]
+    pub async fn remove_locked(
         &self,
         leases: &mut LeaseClient,
         network: &NetworkRecord,
@@ -650,7 +536,7 @@ impl Endpoints {
         record: &EndpointRecord,
     ) -> Result<(), ControllerError> {
         let id = record.id;
-        self.release_tap(id).await?;
+        self.features.extension()?.before_leave(id).await?;
         if let Some(driver) = driver {
             driver.leave(network.id, id).await?;
             driver.delete_endpoint(network.id, id).await?;
@@ -710,7 +596,8 @@ impl Endpoints {
     }
 
     /// Finds an endpoint of this node by name, or else by id.
-    pub(crate) async fn own_endpoint(
+    #[doc(hidden)]
+    pub async fn own_endpoint(
         &self,
         network: &NetworkRecord,
         wanted: &str,
@@ -753,7 +640,11 @@ impl Endpoints {
         }
     }
 
-    async fn driver(&self, network: &NetworkRecord) -> Result<Arc<dyn Driver>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn driver(
+        &self,
+        network: &NetworkRecord,
+    ) -> Result<Arc<dyn Driver>, ControllerError> {
         Ok(self
             .registry
             .get(&network.driver, self.context.now())
@@ -762,7 +653,7 @@ impl Endpoints {
 }
 
 /// Returns the MAC address of an endpoint whose first address this is. An endpoint without an address gets a random one.
-fn mac_of(first: Option<&Prefix>) -> Mac {
+pub fn mac_of(first: Option<&Prefix>) -> Mac {
     first.map_or_else(
         || Mac::random(&mut entropy()),
         |address| Mac::from_ip(address.0.addr()),

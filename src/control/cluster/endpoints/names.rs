@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use weft_core::{
+    keys::SERVICE,
     model::{DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId},
     tables::{CONTAINER_LABELS, DNS_NAMES, NAMES},
 };
-use weft_rules::services::labels::SERVICE;
 use weft_store::StoredEndpoint;
 
 use crate::{ControllerError, Endpoints, endpoints::properties};
@@ -131,7 +131,7 @@ fn with_names(
 }
 
 /// Adds the alias that follows from new labels.
-pub(super) fn refresh_aliases(endpoint: &mut StoredEndpoint) {
+pub fn refresh_aliases(endpoint: &mut StoredEndpoint) {
     put_aliases(endpoint, aliases(endpoint));
 }
 

@@ -2,40 +2,17 @@
 
 use std::sync::Arc;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use weft_core::{
     keys::{self, CONTAINER_PORTS},
     model::{ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
 };
-use weft_rules::services::labels;
 use weft_store::{EndpointIndex, StoredEndpoint};
-use weft_transport::clock;
 
-use super::{names::refresh_aliases, unused_keys};
 use crate::{
-    ControllerError, EndpointView, Endpoints, context::local_store::LocalStore,
-    feature::NetworkFeature,
+    ControllerError, EndpointView, Endpoints, UpdateEndpoint, context::local_store::LocalStore,
+    extension::Extension, feature::NetworkFeature,
 };
-
-/// Maximum length of [`CONTAINER_PORTS`]. Runtimes send fewer ports; a longer value of another client is ignored.
-const PORTS_LENGTH_MAX: usize = 4_096;
-
-/// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct UpdateEndpoint {
-    /// All labels of its container. Only those for services and the policy, and those with the prefixes of the network, are stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub labels: Option<ContainerLabels>,
-    /// The result of its health check. An unhealthy endpoint gets no new connections of services.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub healthy: Option<bool>,
-    /// Whether it gets no new connections, whatever its health is.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub draining: Option<bool>,
-}
 
 impl Endpoints {
     /// Changes properties of an endpoint, and publishes them.
@@ -68,7 +45,8 @@ impl Endpoints {
     }
 
     /// Notes that the runtime of a new endpoint reports its labels later.
-    pub(super) fn mark_pending(
+    #[doc(hidden)]
+    pub fn mark_pending(
         &self,
         network: &NetworkRecord,
         endpoint: &mut StoredEndpoint,
@@ -130,25 +108,28 @@ impl Endpoints {
         &self,
         network: &NetworkRecord,
         stored: &StoredEndpoint,
-        update: UpdateEndpoint,
+        mut update: UpdateEndpoint,
     ) -> Result<(), ControllerError> {
-        let update = self.ignored.record(network, stored.record.id, update);
+        let extension = self.features.extension()?;
+        extension.take_notes(network, stored.record.id, &mut update);
         let mut now = stored.clone();
         let features = self.features.all()?;
-        update.apply(network, &features, &mut now);
+        update.apply(network, &*extension, &features, &mut now);
         if now == *stored {
             return Ok(());
         }
         let (this, network, id) = (self.clone(), network.clone(), stored.record.id);
         let changed = async move {
-            let change = |endpoint: &mut _| update.apply(&network, &features, endpoint);
+            let change =
+                |endpoint: &mut _| update.apply(&network, &*extension, &features, endpoint);
             this.change_entries(network.id, id, change).await
         };
         self.context.run_to_completion(changed).await
     }
 
     /// Changes entries of an endpoint, unless it was removed.
-    pub(crate) async fn change_entries(
+    #[doc(hidden)]
+    pub async fn change_entries(
         &self,
         network: NetworkId,
         id: EndpointId,
@@ -168,6 +149,7 @@ impl UpdateEndpoint {
     fn apply(
         &self,
         network: &NetworkRecord,
+        extension: &dyn Extension,
         features: &[Arc<dyn NetworkFeature>],
         endpoint: &mut StoredEndpoint,
     ) {
@@ -177,21 +159,7 @@ impl UpdateEndpoint {
         let is_ready = !readiness.is_unhealthy && !readiness.is_draining;
         set_record(endpoint, READINESS, (!is_ready).then_some(&readiness));
         if let Some(all) = &self.labels {
-            let mut chosen = labels::replicated(network, &endpoint.record.name, all);
-            chosen.extend(unused_keys::of_labels(network, all));
-            let stored = record(endpoint, CONTAINER_LABELS).unwrap_or_default();
-            // A runtime cannot change them while the container runs.
-            let ports = all.get(CONTAINER_PORTS).or(stored.get(CONTAINER_PORTS));
-            let ports = ports.filter(|ports| ports.len() <= PORTS_LENGTH_MAX);
-            chosen.extend(ports.map(|ports| (CONTAINER_PORTS.to_owned(), ports.clone())));
-            if let Some(chosen) = labels::changed(stored, chosen, clock::wall()) {
-                set_record(
-                    endpoint,
-                    CONTAINER_LABELS,
-                    (!chosen.is_empty()).then_some(&chosen),
-                );
-                refresh_aliases(endpoint);
-            }
+            extension.store_labels(network, endpoint, all);
             for feature in features {
                 feature.apply_labels(network, endpoint, all);
             }
@@ -200,16 +168,13 @@ impl UpdateEndpoint {
 }
 
 /// Returns the record of an endpoint in a table.
-pub(crate) fn record<V: TableRecord>(
-    endpoint: &StoredEndpoint,
-    table: Table<EndpointId, V>,
-) -> Option<V> {
+pub fn record<V: TableRecord>(endpoint: &StoredEndpoint, table: Table<EndpointId, V>) -> Option<V> {
     let entry = endpoint.entries.iter().find(|it| table.is(&it.table))?;
     table.read_record(&entry.value).ok()
 }
 
 /// As [`record`]. The index avoids a search through the entries of a driver, which can be many.
-pub(crate) fn indexed_record<V: TableRecord>(
+pub fn indexed_record<V: TableRecord>(
     own: &EndpointIndex,
     endpoint: &StoredEndpoint,
     table: Table<EndpointId, V>,
@@ -220,7 +185,7 @@ pub(crate) fn indexed_record<V: TableRecord>(
 }
 
 /// Returns the joined endpoints of a network with their records in a table. Their other entries are not copied.
-pub(crate) async fn joined_with<V: TableRecord + Send + 'static>(
+pub async fn joined_with<V: TableRecord + Send + 'static>(
     store: &LocalStore,
     network: NetworkId,
     table: Table<EndpointId, V>,
@@ -235,7 +200,7 @@ pub(crate) async fn joined_with<V: TableRecord + Send + 'static>(
 }
 
 /// Replaces or removes the record. A new one is published before the names, so that an unhealthy endpoint is never a backend.
-pub(crate) fn set_record<V: TableRecord>(
+pub fn set_record<V: TableRecord>(
     endpoint: &mut StoredEndpoint,
     table: Table<EndpointId, V>,
     record: Option<&V>,

@@ -1,14 +1,8 @@
 //! Publishes and withdraws endpoints: on disk first, then in the network database.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    path::PathBuf,
-    sync::{Arc, PoisonError},
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use tokio::task::JoinSet;
-use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use tokio::sync::watch;
 use weft_agent::tables::{
     pending_removals::{PendingRemovals, Place, remove_entry},
     temporary_entries::TemporaryEntries,
@@ -20,15 +14,14 @@ use weft_core::{
         ENDPOINTS, OVERLAY_PEERS, READINESS, describes_endpoints, has_reserved_prefix, is_reserved,
     },
 };
-use weft_dataplane::defects;
-use weft_dns::SandboxDns;
+use weft_driver::defects;
 use weft_store::{StoredEndpoint, WriteTimes};
 use weft_transport::{Handle, PutError, Stopped};
 
 use crate::{
     Context, ControllerError, Dependencies,
-    context::{local_store::LocalStore, network_locks::NetworkLocks, tasks::TaskMonitor},
-    endpoints::missing_addresses,
+    context::{local_store::LocalStore, network_locks::NetworkLocks},
+    feature::NetworkFeatures,
 };
 
 /// Publishes the table entries of this node, and removes them.
@@ -38,17 +31,10 @@ pub struct EntryPublisher {
     store: LocalStore,
     locks: Arc<NetworkLocks>,
     removals: Arc<PendingRemovals>,
-    sandbox_dns: SandboxDns,
-    monitor: TaskMonitor,
+    features: NetworkFeatures,
     temporary_entries: Arc<TemporaryEntries>,
-    address_checks: Arc<Mutex<BTreeMap<EndpointId, AddressCheck>>>,
-}
-
-/// The comparison of a joined endpoint's two addresses with those in its sandbox.
-struct AddressCheck {
-    /// The address that is not published.
-    missing: Option<IpAddr>,
-    _task: JoinSet<()>,
+    /// For each joined endpoint whose sandbox lacks one of its two addresses, that address. It is not published.
+    missing_addresses: watch::Sender<BTreeMap<EndpointId, IpAddr>>,
 }
 
 impl EntryPublisher {
@@ -56,50 +42,27 @@ impl EntryPublisher {
         parts: &Dependencies,
         context: &Context,
         locks: &Arc<NetworkLocks>,
-        sandbox_dns: &SandboxDns,
+        features: &NetworkFeatures,
     ) -> Self {
         Self {
             handle: parts.handle.clone(),
             store: LocalStore::new(&parts.store),
             locks: locks.clone(),
             removals: context.agent().removals.clone(),
-            sandbox_dns: sandbox_dns.clone(),
-            address_checks: Arc::default(),
-            monitor: context.monitor().clone(),
+            features: features.clone(),
+            missing_addresses: watch::Sender::default(),
             temporary_entries: context.agent().temporary_entries.clone(),
         }
     }
 
-    /// Publishes only those addresses of a joined endpoint that its sandbox has, until the endpoint is withdrawn.
-    pub(super) fn check_addresses(&self, record: &EndpointRecord, sandbox: PathBuf) {
-        if record.second.is_some() {
-            let missing = self.missing_address(record.id);
-            let task = self.monitor.spawn(missing_addresses::follow(
-                self.clone(),
-                record.clone(),
-                sandbox,
-            ));
-            self.address_checks().insert(
-                record.id,
-                AddressCheck {
-                    missing,
-                    _task: task,
-                },
-            );
-        }
-    }
-
-    /// Ends these comparisons, because the node stops.
-    pub(crate) fn stop_address_checks(&self) {
-        self.address_checks().clear();
-    }
-
-    pub(crate) fn missing_address(&self, endpoint: EndpointId) -> Option<IpAddr> {
-        self.address_checks().get(&endpoint)?.missing
+    #[doc(hidden)]
+    pub fn missing_address(&self, endpoint: EndpointId) -> Option<IpAddr> {
+        self.missing_addresses.borrow().get(&endpoint).copied()
     }
 
     /// Publishes an endpoint without one of its two addresses, or with both again.
-    pub(super) async fn omit_address(
+    #[doc(hidden)]
+    pub async fn omit_address(
         &self,
         record: &EndpointRecord,
         missing: Option<IpAddr>,
@@ -109,10 +72,8 @@ impl EntryPublisher {
         let Some(stored) = self.store.own_endpoint_by_id(network, endpoint).await? else {
             return Ok(());
         };
-        if let Some(check) = self.address_checks().get_mut(&endpoint) {
-            check.missing = missing;
-        }
         if stored.joined {
+            self.set_missing_address(endpoint, missing);
             let entry = record_entry(&stored.record, missing);
             self.handle.put_entry(network, entry).await?;
         }
@@ -122,14 +83,16 @@ impl EntryPublisher {
         Ok(())
     }
 
-    fn address_checks(&self) -> MutexGuard<'_, BTreeMap<EndpointId, AddressCheck>> {
-        // Each change is a single assignment, insert or remove.
-        let checks = self.address_checks.lock();
-        checks.unwrap_or_else(PoisonError::into_inner)
+    fn set_missing_address(&self, endpoint: EndpointId, missing: Option<IpAddr>) {
+        self.missing_addresses.send_modify(|all| {
+            all.remove(&endpoint);
+            all.extend(missing.map(|address| (endpoint, address)));
+        });
     }
 
     /// Withdraws an endpoint: first on disk, so that a restart does not publish it again, then in the database.
-    pub(crate) async fn unpublish(
+    #[doc(hidden)]
+    pub async fn unpublish(
         &self,
         stored: StoredEndpoint,
     ) -> Result<StoredEndpoint, ControllerError> {
@@ -140,8 +103,10 @@ impl EntryPublisher {
         let now = created(stored.clone());
         self.store_endpoint(now.clone(), WriteTimes::default())
             .await?;
-        self.sandbox_dns.leave(stored.record.id);
-        self.address_checks().remove(&stored.record.id);
+        if let Ok(extension) = self.features.extension() {
+            extension.after_withdrawal(stored.record.id);
+        }
+        self.set_missing_address(stored.record.id, None);
         self.retract(&stored).await;
         Ok(now)
     }
@@ -388,7 +353,7 @@ impl EntryPublisher {
 }
 
 /// Returns the same endpoint in the state before the join. It keeps its names and labels.
-pub(crate) fn created(mut endpoint: StoredEndpoint) -> StoredEndpoint {
+pub fn created(mut endpoint: StoredEndpoint) -> StoredEndpoint {
     endpoint
         .entries
         .retain(|entry| describes_endpoints(&entry.table) && !READINESS.is(&entry.table));

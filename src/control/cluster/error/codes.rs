@@ -1,12 +1,15 @@
-//! Converts errors of the controller to errors of the control API.
+//! Gives each error of an operation its code.
 
 use weft_agent::AgentError;
-use weft_controller::{ControllerError, ServiceError};
-use weft_core::{allocator::AllocatorError, ipam::PoolError, model::NodeId};
-use weft_dataplane::DataplaneError;
-use weft_driver::{DriverError, IpamError, RegistryError};
+use weft_core::{
+    allocator::AllocatorError,
+    ipam::PoolError,
+    model::{LimitError, NodeId},
+};
+use weft_driver::{DataplaneError, DriverError, IpamError, RegistryError};
+use weft_transport::join::JoinRefusal;
 
-use super::error::{Code, Failure};
+use super::{Code, ControllerError, Failure, ServiceError};
 
 impl From<ControllerError> for Failure {
     fn from(error: ControllerError) -> Self {
@@ -33,6 +36,16 @@ impl Failure {
 impl From<AgentError> for Failure {
     fn from(error: AgentError) -> Self {
         ControllerError::from(error).into()
+    }
+}
+
+impl From<LimitError> for Failure {
+    fn from(error: LimitError) -> Self {
+        let code = match error {
+            LimitError::TooLarge { .. } => Code::TooLarge,
+            LimitError::Empty { .. } | LimitError::Character { .. } => Code::Invalid,
+        };
+        Self::new(code, error.to_string())
     }
 }
 
@@ -187,6 +200,19 @@ fn pool_code(error: &PoolError) -> Code {
         | PoolError::AddressOutside { .. }
         | PoolError::BadPieces { .. }
         | PoolError::TooManyPools { .. } => Code::Invalid,
+    }
+}
+
+/// Returns the code of a refused join.
+pub fn refusal_code(refusal: &JoinRefusal) -> Code {
+    match refusal {
+        JoinRefusal::WrongToken => Code::WrongToken,
+        JoinRefusal::NameTaken { .. } | JoinRefusal::NotDown { .. } | JoinRefusal::IdTaken => {
+            Code::NameTaken
+        }
+        JoinRefusal::NoLeader => Code::NoLeader,
+        JoinRefusal::Busy => Code::Busy,
+        JoinRefusal::Version { .. } | JoinRefusal::Malformed { .. } => Code::Failed,
     }
 }
 

@@ -1,10 +1,5 @@
-//! Errors of the control API: code, message, HTTP status and exit code.
+//! An error as programs get it: its code, with the HTTP status and the exit code, and a message.
 
-use axum::{
-    Extension, Json,
-    http::StatusCode,
-    response::{IntoResponse, Response},
-};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::model::{NodeId, printable};
@@ -35,7 +30,10 @@ macro_rules! codes {
             }
 
             /// Returns the HTTP status.
-            pub fn status(self) -> StatusCode {
+            #[cfg(feature = "http")]
+            pub fn status(self) -> axum::http::StatusCode {
+                use axum::http::StatusCode;
+
                 match self {
                     $(Self::$code => StatusCode::$status,)*
                     Self::Failed => StatusCode::INTERNAL_SERVER_ERROR,
@@ -176,19 +174,6 @@ impl Failure {
             message: printable(&message.into()),
             owner: None,
         }
-    }
-}
-
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
-        // Layers read the error from the extension.
-        let extension = Extension(self.clone());
-        (
-            self.code.status(),
-            extension,
-            Json(ErrorBody { error: self }),
-        )
-            .into_response()
     }
 }
 

@@ -1,11 +1,19 @@
 //! Errors of the controller's operations.
 
 pub(super) mod allocator;
+mod codes;
+mod failure;
+#[cfg(feature = "http")]
+pub(super) mod http;
 mod service;
 
 use std::net::IpAddr;
 
-pub use self::service::ServiceError;
+pub use self::{
+    codes::refusal_code,
+    failure::{Code, ErrorBody, Exit, Failure},
+    service::ServiceError,
+};
 use weft_agent::AgentError;
 pub use weft_agent::OwnerNode;
 use weft_core::{
@@ -100,9 +108,7 @@ pub enum ControllerError {
     #[error("network {0} has no subnet, so it has no addresses to reserve")]
     NoAddresses(Name),
     /// The container engine did not request the address from Weft, so the engine's network does not use Weft's IPAM driver.
-    #[error(
-        "address {address} was not allocated by Weft; create the Docker network with `--ipam-driver weft`"
-    )]
+    #[error("address {address} was not allocated by Weft")]
     NotReserved {
         /// The address.
         address: IpAddr,

@@ -81,7 +81,8 @@ pub enum ServiceError {
 
 impl ServiceError {
     /// Describes a failed change of a network's namespace. `features` is what it needs, unless the error shows another cause.
-    pub(crate) fn kernel(what: String, error: &io::Error, features: &'static str) -> Self {
+    #[doc(hidden)]
+    pub fn kernel(what: String, error: &io::Error, features: &'static str) -> Self {
         // The data plane replaces the kernel's error if a user namespace is its cause.
         let features =
             if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {

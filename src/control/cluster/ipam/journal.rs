@@ -19,7 +19,7 @@ use crate::{
 
 /// Selects the addresses to release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ReleaseScope {
+pub enum ReleaseScope {
     /// Addresses that the driver has returned: it is responsive.
     Given,
     /// Also requests without a stored answer. They must be repeated, and the driver may hang again.
@@ -79,7 +79,7 @@ impl IpamDrivers {
     /// Releases the addresses of a network that were requested and have no endpoint. Failed releases are retried later.
     ///
     /// The caller must prevent concurrent creation of endpoints in the network.
-    pub(crate) async fn release_intents(
+    pub async fn release_intents(
         &self,
         network: &NetworkRecord,
         which: ReleaseScope,
@@ -176,7 +176,7 @@ impl IpamDrivers {
         Ok(own.is_some() || self.store.is_reserved(network, address).await?)
     }
 
-    pub(crate) async fn store_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {
+    pub async fn store_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {
         self.store
             .access(move |store| store.put_address_intent(&asked))
             .await

@@ -6,7 +6,7 @@
 //! If a driver requires it (`RequiresRequestReplay`), Weft repeats the requests for a network's pool, its gateway and the addresses
 //! of this node before the first use: on nodes that did not create the network, and after a restart of the driver.
 
-pub(super) mod journal;
+pub mod journal;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -32,15 +32,15 @@ use super::{
 
 /// The endpoint that gets an address, and its MAC address if known.
 #[derive(Clone, Copy)]
-pub(crate) struct AddressOwner {
-    pub(super) endpoint: EndpointId,
-    pub(super) mac: Option<Mac>,
+pub struct AddressOwner {
+    pub endpoint: EndpointId,
+    pub mac: Option<Mac>,
 }
 
 /// The IPAM driver of a network and its parameters, as stored in the network's options.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct NetworkIpam {
-    pub(super) driver: Name,
+pub struct NetworkIpam {
+    pub driver: Name,
     space: String,
     options: BTreeMap<String, String>,
     /// One for each subnet.
@@ -68,7 +68,7 @@ impl ReservedPool {
 
 impl NetworkIpam {
     /// Reads the options of a network. Returns `None` if the leader allocates its addresses.
-    pub(super) fn of(network: &NetworkRecord) -> Option<Self> {
+    pub fn of(network: &NetworkRecord) -> Option<Self> {
         let options = &network.options;
         let ours = |prefix: &'static str| {
             let all = options.iter();
@@ -134,7 +134,7 @@ impl NetworkIpam {
     }
 
     /// Returns the journal record for an address that an endpoint already has.
-    pub(super) fn intent_for(
+    pub fn intent_for(
         &self,
         network: &NetworkRecord,
         AddressOwner { endpoint, mac }: AddressOwner,
@@ -180,7 +180,7 @@ pub(super) fn check_options(options: &BTreeMap<String, String>) -> Result<(), Dr
 
 /// Requests address pools and addresses from IPAM drivers.
 #[derive(Clone)]
-pub(crate) struct IpamDrivers {
+pub struct IpamDrivers {
     context: Context,
     registry: Arc<Registry>,
     store: LocalStore,
@@ -289,7 +289,7 @@ impl IpamDrivers {
     }
 
     /// Requests an address: the wanted one, or any address from the first pool of the family with a free one.
-    pub(super) async fn ask_address(
+    pub async fn ask_address(
         &self,
         ipam: &NetworkIpam,
         network: &NetworkRecord,

@@ -1,11 +1,11 @@
 //! Cluster members: list, history with reasons, and a stream of changes.
 
-pub(super) mod firewall;
+pub mod firewall;
 mod leader;
-pub(super) mod paths;
-pub(super) mod versions;
-pub(super) mod voters;
-pub(super) mod watch;
+pub mod paths;
+pub mod versions;
+pub mod voters;
+pub mod watch;
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -8,16 +8,16 @@ use std::{
 use futures_util::FutureExt;
 use weft_agent::tables::pending_removals::{FIRST_RETRY, remove_entry};
 use weft_core::{
+    diagnosis::{
+        Severity,
+        fault::{FaultCode, FaultSubject, NodeFault},
+        list,
+    },
     model::{NetworkId, NodeId},
     paths::{PathFault, PathKind, PathsRecord, PathsView},
     tables::{OVERLAY_PEERS, PATHS},
 };
-use weft_dataplane::WIREGUARD_INTERFACE;
-use weft_rules::diagnosis::{
-    Severity,
-    fault::{FaultCode, FaultSubject, NodeFault},
-    list,
-};
+use weft_driver::WIREGUARD_INTERFACE;
 use weft_transport::{Handle, PutError, RetryLog, Stopped};
 
 use super::MemberDirectory;

@@ -44,7 +44,8 @@ pub(crate) fn actions_version(capabilities: &[Name]) -> u8 {
 
 impl MemberDirectory {
     /// Returns an error if a live node does not read actions of this version.
-    pub(crate) async fn check_versions(&self, version: u8) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn check_versions(&self, version: u8) -> Result<(), ControllerError> {
         let versions = self.actions_versions().await?;
         match versions.into_iter().find(|(_, reads)| *reads < version) {
             Some((node, _)) => Err(ControllerError::Older(node.into())),
@@ -53,7 +54,8 @@ impl MemberDirectory {
     }
 
     /// Returns an error if a live node lacks a capability.
-    pub(crate) async fn check_capability(&self, capability: &str) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn check_capability(&self, capability: &str) -> Result<(), ControllerError> {
         let mut nodes = self.context.node_capabilities().await?.into_iter();
         match nodes.find(|(_, has)| has.iter().all(|name| name.as_str() != capability)) {
             Some((node, _)) => Err(ControllerError::Older(node.into())),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use weft_core::{
     allocator::Action,
     model::{Name, NetworkId, NetworkRecord, NodeId, PeerRecord},
+    overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted, wireguard_node},
     tables::{ENCRYPTION, NODES, OVERLAY_PEERS, Row, WIREGUARD},
 };
 use weft_driver::{DriverError, EncryptionView, Registry};
-use weft_rules::overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted, wireguard_node};
 use weft_store::NetworkIntent;
 use weft_transport::{Handle, Stopped};
 
@@ -249,6 +249,6 @@ pub(crate) async fn pin(
 }
 
 /// Returns the state of a driver's encryption.
-pub(crate) async fn view(registry: &Registry, driver: &Name) -> Option<EncryptionView> {
+pub async fn view(registry: &Registry, driver: &Name) -> Option<EncryptionView> {
     registry.driver(driver)?.encryption_view().await
 }

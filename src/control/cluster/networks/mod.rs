@@ -1,38 +1,39 @@
 //! Networks: the leader creates and removes them; every node sets them up.
 
-pub(super) mod allocation;
-pub(super) mod default_pools;
-pub(super) mod encryption;
-pub(super) mod mtu;
+pub mod allocation;
+pub mod default_pools;
+pub mod encryption;
+pub mod mtu;
 mod plugins;
-pub(super) mod routes;
-pub(super) mod unused;
-pub(super) mod update;
-pub(super) mod usage;
+pub mod routes;
+pub mod update;
+pub mod usage;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, watch};
 use weft_core::{
     allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
+    hosts,
     ipam::check_range,
-    model::{Name, NetworkId, NetworkRecord, Prefix, is_internal},
+    model::{Name, NetworkId, NetworkRecord, Port, PortProtocol, Prefix, is_internal},
     netdb::SyncState,
-    tables::ENDPOINTS,
+    overlay::{TunnelSettings, is_encrypted},
+    tables::{ENDPOINTS, SERVICES, is_reserved},
 };
 use weft_driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
 use weft_raft::Raft;
-use weft_rules::{diagnosis::fault::NodeFault, overlay::is_encrypted, services::hosts};
 use weft_transport::Handle;
 
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
     ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
-    cluster::ClusterClient,
-    context::{OVERLAY, host_guard::HostGuard, local_store::LocalStore, propose},
+    calls::ClusterClient,
+    context::{OVERLAY, local_store::LocalStore, propose},
     feature::NetworkFeatures,
     ipam::{NetworkIpam, check_options},
 };
+use crate::ServiceError;
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
 const SETUP_WAIT: Duration = Duration::from_secs(2);
@@ -53,16 +54,12 @@ pub struct Networks {
     members: Arc<MemberDirectory>,
     ipam: Arc<IpamDrivers>,
     allocators: Arc<NetworkAllocators>,
-    host_guard: HostGuard,
     features: NetworkFeatures,
-    /// Subnets of networks that overlap a route of this host.
-    route_overlaps: watch::Sender<Vec<NodeFault>>,
+    /// The prefixes of this host, as it has published them.
+    published_prefixes: Arc<Mutex<routes::PublishedPrefixes>>,
     _mtu_faults: Arc<mtu::MtuFaults>,
-    /// Notified when the routes of this host may have changed.
-    routes_changed: Arc<Notify>,
     /// Why networks are missing in this host's container engine.
     engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
-    engine_containers: watch::Sender<Option<Arc<dyn unused::EngineContainers>>>,
     /// For each network, the options that are in effect on this node.
     applied_options: watch::Sender<BTreeMap<NetworkId, Options>>,
 }
@@ -101,7 +98,6 @@ impl Networks {
         members: &MemberDirectory,
         ipam: &IpamDrivers,
         allocators: &NetworkAllocators,
-        host_guard: &HostGuard,
         features: &NetworkFeatures,
     ) -> Self {
         Self {
@@ -114,15 +110,12 @@ impl Networks {
             members: Arc::new(members.clone()),
             ipam: Arc::new(ipam.clone()),
             allocators: Arc::new(allocators.clone()),
-            host_guard: host_guard.clone(),
             features: features.clone(),
-            route_overlaps: watch::Sender::default(),
+            published_prefixes: Arc::default(),
             _mtu_faults: context
                 .faults()
                 .register(mtu::MtuFaults::new(context, &parts.handle)),
-            routes_changed: Arc::default(),
             engine_problems: watch::Sender::default(),
-            engine_containers: watch::Sender::default(),
             applied_options: watch::Sender::default(),
         }
     }
@@ -148,7 +141,31 @@ impl Networks {
         {
             return Err(self.context.with_names(older).await);
         }
+        self.check_tunnel_port(&request.options).await?;
         self.features.check(&request.driver, &request.options).await
+    }
+
+    /// Rejects a VXLAN port that a service publishes.
+    async fn check_tunnel_port(&self, options: &Options) -> Result<(), ControllerError> {
+        let option = options.get(TunnelSettings::PORT_OPTION);
+        let Some(number) = option.and_then(|port| TunnelSettings::read_port(port)) else {
+            return Ok(());
+        };
+        let protocol = PortProtocol::Udp;
+        let port = Port { protocol, number };
+        for row in self.handle.rows(SERVICES).await? {
+            if row
+                .record
+                .spec
+                .publish
+                .iter()
+                .any(|mapping| mapping.port == port)
+            {
+                let by = format!("service {}", row.record.name);
+                return Err(ServiceError::PortInUse { port, by }.into());
+            }
+        }
+        Ok(())
     }
 
     /// Creates a network through the leader, and waits briefly until this node can use it.
@@ -232,7 +249,8 @@ impl Networks {
         if created.is_err() {
             self.remove_failed(id, ipam.as_ref()).await;
         } else if has_named_subnet {
-            self.find_route_overlaps().await;
+            // For the warning about a route that it overlaps.
+            self.features.extension()?.read_prefixes().await;
         }
         created
     }
@@ -384,6 +402,23 @@ impl Networks {
         Ok(named)
     }
 
+    /// Returns whether this host has an endpoint or a container in a network, or knows a table entry of it. `true` if that is unknown.
+    #[doc(hidden)]
+    pub async fn is_used_here(&self, network: NetworkId) -> bool {
+        let Ok(extension) = self.features.extension() else {
+            return true;
+        };
+        if extension.has_containers(network).await {
+            return true;
+        }
+        let endpoints = self.store.own_endpoints(network).await;
+        if !endpoints.is_ok_and(|endpoints| endpoints.is_empty()) {
+            return true;
+        }
+        let entries = self.handle.list(network, None).await;
+        !entries.is_ok_and(|entries| entries.iter().all(|entry| is_reserved(&entry.table)))
+    }
+
     /// Returns whether other nodes have endpoints in a network.
     #[doc(hidden)]
     pub async fn is_used_elsewhere(&self, network: NetworkId) -> Result<bool, ControllerError> {
@@ -392,7 +427,8 @@ impl Networks {
     }
 
     /// Records why a network is missing in this host's container engine; `None` if there is no problem.
-    pub(super) fn set_engine_problem(&self, network: NetworkId, problem: Option<String>) {
+    #[doc(hidden)]
+    pub fn set_engine_problem(&self, network: NetworkId, problem: Option<String>) {
         self.engine_problems.send_modify(|problems| {
             match problem {
                 Some(problem) => problems.insert(network, problem),
@@ -401,13 +437,9 @@ impl Networks {
         });
     }
 
-    pub(super) fn engine_problems(&self) -> BTreeMap<NetworkId, String> {
+    #[doc(hidden)]
+    pub fn engine_problems(&self) -> BTreeMap<NetworkId, String> {
         self.engine_problems.borrow().clone()
-    }
-
-    /// Describes the subnets that overlap a route of this host.
-    pub(super) fn route_overlaps(&self) -> Vec<NodeFault> {
-        self.route_overlaps.borrow().clone()
     }
 }
 

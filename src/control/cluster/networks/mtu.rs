@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkRecord, NodeId},
+    overlay::{MtuFit, Underlay, UnderlayRecord, is_encrypted, mtu_option},
     tables::UNDERLAYS,
 };
 use weft_driver::DriverError;
-use weft_rules::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
-    overlay::{MtuFit, Underlay, UnderlayRecord, is_encrypted, mtu_option},
-};
 use weft_transport::Handle;
 
 use crate::{

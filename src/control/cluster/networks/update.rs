@@ -8,15 +8,15 @@ use tokio::time::{Instant, timeout, timeout_at};
 use weft_core::{
     allocator::{Action, AllocatorError},
     model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
+    overlay::is_encrypted,
 };
 use weft_driver::{DataplaneHealth, DriverError, Options};
-use weft_rules::overlay::is_encrypted;
 use weft_transport::MemberView;
 
 use super::Networks;
 use crate::{
     ControllerError, Setup,
-    cluster::{
+    calls::{
         AskError, RequestLoad,
         requests::{MemberRequest, OptionsQuery},
     },

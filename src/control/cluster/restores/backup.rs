@@ -7,10 +7,10 @@ use weft_core::{
     allocator::Allocator,
     membership::MemberUpdate,
     model::{ClusterId, Name, NodeId, UnixMillis},
+    policy::any_active,
     wire::codec,
 };
 use weft_raft::RaftBackup;
-use weft_rules::policy::any_active;
 use weft_transport::{clock, trust::digest};
 
 use super::{CONFIRM_WITHIN, RETRY, Restores};

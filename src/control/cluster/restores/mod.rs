@@ -25,12 +25,12 @@ use tokio::{
 use weft_agent::members::capabilities::remove_light_nodes;
 use weft_core::{
     allocator::{ReceivedLog, StateComparison},
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberStatus,
     model::{Hlc, LeaderRecord, NodeId, nearest_first},
     tables::{CAPABILITIES, CLAIMS, LEADER},
 };
 use weft_raft::Raft;
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_store::Store;
 use weft_transport::{
     Backoff, Handle, RowEvent, Stopped, clock,
@@ -40,7 +40,7 @@ use weft_transport::{
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher,
     NetworkAttachments, TrustServices,
-    cluster::{AskError, requests::MemberRequest},
+    calls::{AskError, requests::MemberRequest},
     context::{faults::FaultReporter, local_store::LocalStore},
     feature::NetworkFeatures,
     members::versions::actions_version,

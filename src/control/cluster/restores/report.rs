@@ -8,10 +8,10 @@ use std::net::IpAddr;
 
 use weft_core::{
     allocator::Action,
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, NetworkRecord},
     tables::{CLAIMS, MEMBERS},
 };
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 use weft_store::Store;
 
 use super::{CONFIRM_WITHIN, ComparisonProgress, Restores};

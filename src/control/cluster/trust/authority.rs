@@ -36,7 +36,7 @@ use weft_transport::{
 use super::client::TrustClient;
 use crate::{
     Certificates, Context, ControllerError, Dependencies, OwnerNode,
-    cluster::{AskError, RequestLoad, answered, ask_all, requests::MemberRequest},
+    calls::{AskError, RequestLoad, answered, ask_all, requests::MemberRequest},
     context::{entropy, propose},
     trust::{
         certificate::hex,
@@ -52,15 +52,15 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Answer of a voter with the certificate authorities.
 #[derive(Clone, Encode, Decode)]
-pub(crate) struct AuthoritiesReply {
+pub struct AuthoritiesReply {
     agreed: CommittedAuthorities,
     /// Nodes that the rotation waits for. Only the leader knows them.
     pending_members: Vec<NodeId>,
 }
 
-#[cfg(test)]
 impl AuthoritiesReply {
-    pub(crate) fn new(agreed: CommittedAuthorities) -> Self {
+    /// Creates the reply of a member that waits for no other.
+    pub fn new(agreed: CommittedAuthorities) -> Self {
         let pending_members = Vec::new();
         Self {
             agreed,
@@ -175,7 +175,7 @@ impl AuthorityRotation {
             pending_members,
         } = newest;
         let names = self
-            .trust
+            .context
             .names_of(pending_members.into_iter().collect())
             .await?;
         let fingerprint = |cert_der: &[u8]| hex(&digest(cert_der));
@@ -438,7 +438,8 @@ impl AuthorityRotation {
     }
 
     /// Fetches the committed authorities from the node at an address, and trusts them.
-    pub(crate) async fn fetch_authorities_from(
+    #[doc(hidden)]
+    pub async fn fetch_authorities_from(
         &self,
         peer: (NodeId, SocketAddr),
     ) -> Result<(), ControllerError> {

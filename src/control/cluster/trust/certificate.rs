@@ -31,7 +31,7 @@ use weft_transport::{
 use super::client::TrustClient;
 use crate::{
     Context, ControllerError, Dependencies,
-    cluster::{AskError, requests::MemberRequest},
+    calls::{AskError, requests::MemberRequest},
     context::{entropy, propose},
 };
 
@@ -66,7 +66,8 @@ pub struct Certificate {
 
 /// Answer of the leader to a member that renews its certificate.
 #[derive(Encode, Decode)]
-pub(crate) enum CertifyReply {
+pub enum CertifyReply {
+    /// The new certificate.
     Certified(IssuedCertificate),
     /// The node is not the leader: retry later.
     NotLeader,
@@ -76,9 +77,10 @@ pub(crate) enum CertifyReply {
 
 /// A certificate, and the certificate of the authority that signed it.
 #[derive(Encode, Decode)]
-pub(crate) struct IssuedCertificate {
+pub struct IssuedCertificate {
     pub(crate) ca_cert_der: Vec<u8>,
-    pub(crate) cert_der: Vec<u8>,
+    /// The certificate of the node.
+    pub cert_der: Vec<u8>,
 }
 
 /// Error of a renewal. The current certificate remains in use.
@@ -297,7 +299,8 @@ impl Certificates {
     }
 
     /// Answers a member's request for a new certificate.
-    pub(crate) async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyReply {
+    #[doc(hidden)]
+    pub async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyReply {
         let is_leader = self.raft.leader() == Some(self.context.node());
         if !is_leader && !self.is_up_to_date().await {
             return CertifyReply::NotLeader;

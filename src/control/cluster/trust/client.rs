@@ -1,20 +1,12 @@
 //! Requests for keys and certificates to other members, and the credentials of this node.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use bincode::Decode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_agent::members::capabilities::remove_light_nodes;
-use weft_core::{
-    model::{Name, NodeId},
-    wire::codec,
-};
+use weft_core::{model::NodeId, wire::codec};
 use weft_store::NodeIdentity;
 use weft_transport::{
     Handle, Stopped,
@@ -24,7 +16,7 @@ use weft_transport::{
 
 use crate::{
     Context, ControllerError, Dependencies,
-    cluster::{
+    calls::{
         AskError,
         forward::Forwarder,
         requests::{MemberRequest, VoterReply},
@@ -127,19 +119,6 @@ impl TrustClient {
         let identity = self.own_identity().await?;
         let read = Credentials::from_bytes(&identity.credentials);
         read.map_err(|_damaged| ControllerError::Broken("cannot read the credentials on disk"))
-    }
-
-    /// Returns the names of nodes, or the id of a node without a name.
-    pub(crate) async fn names_of(
-        &self,
-        nodes: BTreeSet<NodeId>,
-    ) -> Result<BTreeSet<Name>, ControllerError> {
-        let mut names = self.context.admitted_names().await?;
-        let name = |node: NodeId| {
-            let id = || Name::new(&node.to_string()).expect("hexadecimal digits are a name");
-            names.remove(&node).unwrap_or_else(id)
-        };
-        Ok(nodes.into_iter().map(name).collect())
     }
 
     pub(super) async fn live_others(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {

@@ -17,14 +17,15 @@ use tokio::{
 };
 use weft_core::{
     allocator::{Action, AllocatorError, NodeAdmission},
+    diagnosis::list,
     membership::MemberStatus,
     model::{Name, NodeId},
     paths::PATHS_CAPABILITY,
+    policy::any_active,
     tables::{CAPABILITIES, WIREGUARD},
     wire::codec,
 };
 use weft_raft::Raft;
-use weft_rules::{diagnosis::list, policy::any_active};
 use weft_transport::{
     Handle, Stopped,
     join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},

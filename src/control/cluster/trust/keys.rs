@@ -36,7 +36,7 @@ use weft_transport::{
 use super::client::TrustClient;
 use crate::{
     AuthorityRotation, Certificate, Certificates, Context, ControllerError, Dependencies,
-    cluster::{
+    calls::{
         RequestLoad, answer_by, answered, ask_all,
         requests::{MemberRequest, VoterReply},
     },
@@ -208,7 +208,7 @@ impl DatagramKeys {
         Ok(KeyRotationReport {
             primary: key.0,
             retired,
-            behind: self.trust.names_of(behind).await?.into_iter().collect(),
+            behind: self.context.names_of(behind).await?.into_iter().collect(),
         })
     }
 
@@ -292,10 +292,8 @@ impl DatagramKeys {
     }
 
     /// Fetches the keyring from the node at an address, or from the leader that it names. Adopts it if a voter has signed it.
-    pub(crate) async fn fetch_from(
-        &self,
-        peer: (NodeId, SocketAddr),
-    ) -> Result<bool, ControllerError> {
+    #[doc(hidden)]
+    pub async fn fetch_from(&self, peer: (NodeId, SocketAddr)) -> Result<bool, ControllerError> {
         let asked = self.trust.ask_voter(peer, &MemberRequest::Ring);
         let Some(ring) = asked.await else {
             return Ok(false);
@@ -323,7 +321,8 @@ impl DatagramKeys {
         Ok(checked.check(self.context.cluster(), &credentials.trusted()))
     }
 
-    pub(crate) async fn own_ring(&self) -> Result<CommittedKeyring, ControllerError> {
+    #[doc(hidden)]
+    pub async fn own_ring(&self) -> Result<CommittedKeyring, ControllerError> {
         Ok(self.trust.own_identity().await?.ring)
     }
 

@@ -1,7 +1,7 @@
 //! Trust between the nodes: keys, certificates, joins and removals.
 
-pub(super) mod authority;
-pub(super) mod certificate;
+pub mod authority;
+pub mod certificate;
 pub(super) mod client;
 mod ended_members;
 pub(super) mod ephemeral;
@@ -9,9 +9,12 @@ pub(super) mod invitations;
 mod join_batches;
 pub(super) mod joins;
 pub(super) mod keys;
-pub(super) mod node_removal;
+pub mod node_removal;
+mod time_disputes;
 
-use self::client::TrustClient;
+use std::sync::Arc;
+
+use self::{client::TrustClient, time_disputes::TimeDisputes};
 use super::{
     AuthorityRotation, Certificates, Context, DatagramKeys, Dependencies, JoinService, NodeRemoval,
 };
@@ -30,6 +33,7 @@ pub struct TrustServices {
     /// Joining nodes.
     pub joins: JoinService,
     pub(super) client: TrustClient,
+    _time_disputes: Arc<TimeDisputes>,
 }
 
 impl TrustServices {
@@ -47,6 +51,7 @@ impl TrustServices {
             removal,
             joins,
             client: trust,
+            _time_disputes: context.faults().register(TimeDisputes(parts.tls.clone())),
         }
     }
 }

@@ -97,7 +97,8 @@ impl NodeRemoval {
     }
 
     /// As [`Self::remove`]. If the node's host `is_powered_off`, its addresses are free at once.
-    pub(crate) async fn remove_as(
+    #[doc(hidden)]
+    pub async fn remove_as(
         &self,
         which: &str,
         keep_token: bool,
@@ -224,7 +225,8 @@ impl NodeRemoval {
         })
     }
 
-    pub(crate) async fn find_member(
+    #[doc(hidden)]
+    pub async fn find_member(
         &self,
         which: &str,
     ) -> Result<(NodeId, Option<Name>), ControllerError> {
@@ -385,7 +387,7 @@ impl NodeRemoval {
 }
 
 /// Returns the error for a node that cannot be removed as powered off.
-pub(crate) fn refused_as_powered_off(which: &str, text: String) -> ControllerError {
+pub fn refused_as_powered_off(which: &str, text: String) -> ControllerError {
     ControllerError::Named {
         text,
         // Only its code counts.

@@ -16,8 +16,15 @@ use self::counters::CounterSample;
 pub use self::help::HELP;
 use crate::{Agent, VERSION};
 
+/// A gauge of a package above: its name without the prefix `weft_`, its HELP text, and its value.
+pub type FurtherGauge = (&'static str, &'static str, u64);
+
 /// Returns the response to a scrape.
-pub(crate) async fn render(agent: &Agent, faults: &[NodeFault]) -> Result<String, Stopped> {
+pub async fn render(
+    agent: &Agent,
+    faults: &[NodeFault],
+    further: &[FurtherGauge],
+) -> Result<String, Stopped> {
     let status = agent.handle.status().await?;
     let members = agent.handle.member_states().await?;
     let mut text = ScrapeText::default();
@@ -61,6 +68,10 @@ pub(crate) async fn render(agent: &Agent, faults: &[NodeFault]) -> Result<String
         let (name, reason) = CounterSample::split(&key);
         let label = reason.map(|reason| format!("{}=\"{reason}\"", CounterSample::label(name)));
         text.add(name, &label.unwrap_or_default(), value);
+    }
+    for (name, help, value) in further {
+        text.lines += &format!("# HELP weft_{name} {help}\n");
+        text.add(name, "", value);
     }
     Ok(text.lines + &propagation::render(&agent.handle.propagation_delays().await?))
 }

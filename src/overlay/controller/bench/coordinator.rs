@@ -3,6 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use weft_cluster::{
+    ControllerError,
+    calls::{
+        AskError, RequestLoad, answer_by, ask_all,
+        bench::{BenchJob, BenchKind, BenchPlan, BenchRequest},
+        requests::MemberRequest,
+    },
+    context::entropy,
+};
 use weft_core::{
     model::{EndpointId, Name, NetworkId, NodeId},
     netdb::Delivery,
@@ -11,20 +20,11 @@ use weft_transport::MemberView;
 
 use super::{
     BENCH_CAPABILITY, BENCH_MAX, BenchError, BenchReply, BenchRun, Benchmarks, DetailedBenchRun,
-    LEADERLESS_BENCH_CAPABILITY, SkippedNode, micros,
+    LEADERLESS_BENCH_CAPABILITY, SkippedNode, check_bench_plan, micros,
     network::DOWN_FOR,
     offsets::{OffsetBounds, RemoteClock},
     recorder::{PAUSE, Recording, start_entry},
     results::{NodeRecording, combine},
-};
-use crate::{
-    ControllerError,
-    cluster::{
-        AskError, RequestLoad, answer_by, ask_all,
-        bench::{BenchJob, BenchKind, BenchPlan, BenchRequest},
-        requests::MemberRequest,
-    },
-    context::entropy,
 };
 
 /// Time limit of one call. With packet loss, a new connection is then faster than further retransmissions.
@@ -91,7 +91,7 @@ impl Benchmarks {
     /// As [`Self::run`], with details.
     pub async fn run_detailed(&self, plan: BenchPlan) -> Result<DetailedBenchRun, BenchError> {
         let (participants, skipped, alive) = self.participants().await?;
-        plan.check(participants.len())?;
+        check_bench_plan(&plan, participants.len())?;
         check_enough(participants.len(), &skipped)?;
         let _permit = self.coordinating.try_acquire().map_err(|_taken| {
             BenchError::Busy("this node runs a benchmark: try again when it has ended".to_owned())

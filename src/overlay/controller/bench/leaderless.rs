@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
+use weft_cluster::{ControllerError, calls::bench::BENCH_NETWORK, context::entropy};
 use weft_core::{
     model::{NetworkId, NodeId},
     netdb::WriteError,
@@ -17,7 +18,6 @@ use super::{
     BENCH_MAX, BenchError, BenchReply, Benchmarks,
     network::{CHECK_EVERY, DOWN_FOR},
 };
-use crate::{ControllerError, cluster::bench::BENCH_NETWORK, context::entropy};
 
 /// The ids of these networks. The leader counts its ids from 1.
 const IDS: std::ops::RangeFrom<u32> = 0xff00_0000..;

@@ -23,6 +23,11 @@ use std::{sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use tokio::sync::{Mutex, Semaphore, watch};
+use weft_cluster::{
+    Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
+    NetworkTables, Networks,
+    calls::{ClusterClient, bench::BenchRequest},
+};
 use weft_core::{model::UnixMillis, netdb::Delivery};
 use weft_raft::Raft;
 use weft_transport::{Handle, streams::Dialer};
@@ -31,12 +36,8 @@ use self::{
     leaderless::LeaderlessNetwork,
     recorder::{Recorder, Recording},
 };
-use super::{
-    Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
-    NetworkTables, Networks,
-    cluster::{ClusterClient, bench::BenchRequest},
-};
 
+pub use self::plan::check_bench_plan;
 pub use self::results::{
     BenchDetails, BenchEvent, BenchNode, BenchRun, BenchSeries, DetailedBenchRun, SkippedNode,
 };

@@ -4,6 +4,11 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use ipnet::Ipv4Net;
 use tokio::time::{Instant, sleep};
+use weft_cluster::{
+    ControllerError, CreateIpam, CreateNetwork, SubnetRequest,
+    calls::bench::{BENCH_NETWORK, BenchKind, BenchPlan, COORDINATOR_OPTION, coordinator_of},
+    context::propose,
+};
 use weft_core::{
     allocator::Action,
     model::{Name, NetworkId, NetworkRecord, NodeId, Prefix},
@@ -13,11 +18,6 @@ use weft_driver::NULL_IPAM;
 use weft_transport::Stopped;
 
 use super::{BENCH_MAX, BenchError, Benchmarks};
-use crate::{
-    ControllerError, CreateIpam, CreateNetwork, SubnetRequest,
-    cluster::bench::{BENCH_NETWORK, BenchKind, BenchPlan, COORDINATOR_OPTION, coordinator_of},
-    context::propose,
-};
 
 /// How long the creation is retried without a leader.
 const CREATE_WITHIN: Duration = Duration::from_secs(40);

@@ -1,11 +1,9 @@
 //! The parameters of a benchmark, and their limits.
 
-use std::time::Duration;
-
+use weft_cluster::calls::bench::{BenchKind, BenchPlan};
 use weft_core::model::Value;
 
 use super::BenchError;
-use crate::cluster::bench::{BenchKind, BenchPlan};
 
 /// Limits that protect a cluster in production. A plan that exceeds one is rejected.
 const SECONDS_MAX: u64 = 60;
@@ -14,75 +12,36 @@ const BYTES_MAX: u64 = 16 << 20;
 /// Limit of the arrival times of all nodes together.
 const ARRIVALS_MAX: usize = 1_000_000;
 
-impl BenchPlan {
-    /// Returns an error if the plan exceeds a limit in a cluster of this size.
-    #[doc(hidden)]
-    pub fn check(&self, nodes: usize) -> Result<(), BenchError> {
-        let (count_max, rate_max) = match self.kind {
-            BenchKind::Convergence => (10_000, 1_000),
-            BenchKind::Endpoints => (200, 50),
-        };
-        let [count, rate, size] = [self.count, self.rate, self.size].map(u64::from);
-        let problem = if !(1..=count_max).contains(&count) {
-            format!("the count must be from 1 to {count_max}")
-        } else if !(1..=rate_max).contains(&rate) {
-            format!("the rate must be from 1 to {rate_max} per second")
-        } else if count > rate * SECONDS_MAX {
-            format!(
-                "{count} changes at {rate} per second take more than {SECONDS_MAX} s: lower the count or raise the rate"
-            )
-        } else if size > Value::LEN_MAX as u64 {
-            format!("the size must be at most {} bytes", Value::LEN_MAX)
-        } else if size * rate > BYTES_PER_SECOND_MAX {
-            "the entries exceed 1 MiB per second: lower the size or the rate".to_owned()
-        } else if size * count > BYTES_MAX {
-            "the entries exceed 16 MiB together: lower the size or the count".to_owned()
-        } else if !(1..=SECONDS_MAX * 1_000).contains(&u64::from(self.timeout_ms)) {
-            format!("the timeout must be from 1 ms to {SECONDS_MAX} s")
-        } else if self.arrivals().saturating_mul(nodes) > ARRIVALS_MAX {
-            format!("{nodes} nodes would record more than {ARRIVALS_MAX} times: lower the count")
-        } else {
-            return Ok(());
-        };
-        Err(BenchError::Invalid(problem))
-    }
-
-    /// Returns the number of phases, each with `count` changes: the writes, or the joins and the leaves.
-    pub fn phases(&self) -> u32 {
-        match self.kind {
-            BenchKind::Convergence => 1,
-            BenchKind::Endpoints => 2,
-        }
-    }
-
-    /// Returns the names of the measured series, ordered by phase.
-    pub(super) fn series(&self) -> &'static [&'static str] {
-        match self.kind {
-            BenchKind::Convergence => &["entry"],
-            BenchKind::Endpoints => &[
-                "join: entry",
-                "join: route",
-                "join: name",
-                "leave: entry",
-                "leave: route",
-                "leave: name",
-            ],
-        }
-    }
-
-    /// Returns the number of times that each node records.
-    pub(super) fn arrivals(&self) -> usize {
-        self.series().len() * self.count as usize
-    }
-
-    /// Returns the time from the start of a phase until a change is due.
-    pub(super) fn due(&self, change: u32) -> Duration {
-        Duration::from_secs(change.into()) / self.rate.max(1)
-    }
-
-    pub(super) fn timeout(&self) -> Duration {
-        Duration::from_millis(self.timeout_ms.into())
-    }
+/// Returns an error if the plan exceeds a limit in a cluster of this size.
+#[doc(hidden)]
+pub fn check_bench_plan(plan: &BenchPlan, nodes: usize) -> Result<(), BenchError> {
+    let (count_max, rate_max) = match plan.kind {
+        BenchKind::Convergence => (10_000, 1_000),
+        BenchKind::Endpoints => (200, 50),
+    };
+    let [count, rate, size] = [plan.count, plan.rate, plan.size].map(u64::from);
+    let problem = if !(1..=count_max).contains(&count) {
+        format!("the count must be from 1 to {count_max}")
+    } else if !(1..=rate_max).contains(&rate) {
+        format!("the rate must be from 1 to {rate_max} per second")
+    } else if count > rate * SECONDS_MAX {
+        format!(
+            "{count} changes at {rate} per second take more than {SECONDS_MAX} s: lower the count or raise the rate"
+        )
+    } else if size > Value::LEN_MAX as u64 {
+        format!("the size must be at most {} bytes", Value::LEN_MAX)
+    } else if size * rate > BYTES_PER_SECOND_MAX {
+        "the entries exceed 1 MiB per second: lower the size or the rate".to_owned()
+    } else if size * count > BYTES_MAX {
+        "the entries exceed 16 MiB together: lower the size or the count".to_owned()
+    } else if !(1..=SECONDS_MAX * 1_000).contains(&u64::from(plan.timeout_ms)) {
+        format!("the timeout must be from 1 ms to {SECONDS_MAX} s")
+    } else if plan.arrivals().saturating_mul(nodes) > ARRIVALS_MAX {
+        format!("{nodes} nodes would record more than {ARRIVALS_MAX} times: lower the count")
+    } else {
+        return Ok(());
+    };
+    Err(BenchError::Invalid(problem))
 }
 
 #[cfg(test)]
@@ -111,7 +70,9 @@ mod tests {
                 timeout_ms: 1_000,
             };
 
-            let error = plan.check(nodes).err().map(|error| error.to_string());
+            let error = check_bench_plan(&plan, nodes)
+                .err()
+                .map(|error| error.to_string());
 
             assert_eq!(error.is_some(), reason.is_some(), "{plan:?}");
             let error = error.unwrap_or_default();

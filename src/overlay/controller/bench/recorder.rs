@@ -12,6 +12,10 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
+use weft_cluster::{
+    ControllerError, EndpointRequest, Setup,
+    calls::bench::{BENCH_NETWORK, BenchJob, BenchKind, coordinator_of},
+};
 use weft_core::{
     model::{EndpointId, Key, LimitError, Name, NetworkId, NodeId, TableEntry, TableName, Value},
     netdb::SyncState,
@@ -22,11 +26,7 @@ use weft_core::{
 use weft_dns::{NameChange, NameFollower};
 use weft_transport::{Stopped, WatcherEvent};
 
-use super::{BenchError, BenchReply, Benchmarks, micros};
-use crate::{
-    ControllerError, EndpointRequest, Setup,
-    cluster::bench::{BENCH_NETWORK, BenchJob, BenchKind, coordinator_of},
-};
+use super::{BenchError, BenchReply, Benchmarks, check_bench_plan, micros};
 
 /// The table with the measured entries. Their keys are numbers.
 const ENTRIES_TABLE: &str = "bench";
@@ -111,7 +111,7 @@ impl Benchmarks {
         job: BenchJob,
         attached: u32,
     ) -> Result<BenchReply, BenchError> {
-        job.plan.check(1)?;
+        check_bench_plan(&job.plan, 1)?;
         let network = job.network;
         let mut recorder = self.recorder.lock().await;
         if recorder.as_ref().is_some_and(|it| it.network == network) {

@@ -2,10 +2,11 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_agent::VERSION;
+use weft_cluster::calls::bench::BenchPlan;
 use weft_core::{model::Name, netdb::Delivery};
 
 use super::{offsets::RemoteClock, recorder::Recording};
-use crate::{cluster::bench::BenchPlan, context::VERSION};
 
 /// The result of `POST /v1/bench`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -219,8 +220,10 @@ pub(super) fn combine(
 
 #[cfg(test)]
 mod tests {
+    use weft_cluster::BenchKind;
+
     use super::*;
-    use crate::{BenchKind, bench::offsets::OffsetBounds};
+    use crate::bench::offsets::OffsetBounds;
 
     #[test]
     fn delays_do_not_depend_on_the_clocks_of_the_nodes() {

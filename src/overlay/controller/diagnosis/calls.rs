@@ -2,18 +2,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use weft_agent::members::capabilities::is_light;
+use weft_agent::{VERSION, members::capabilities::is_light};
+use weft_cluster::{
+    Context, ControllerError, MemberDirectory, NamedMember, calls as cluster,
+    calls::{AskError, ClusterClient, RequestLoad, forward::Forwarder, requests::MemberRequest},
+    lacks_containers,
+};
 use weft_core::{
     membership::MemberStatus,
     model::{EndpointId, EndpointRecord, Name, NetworkId, NodeId, Port},
-    wire::codec,
 };
 use weft_rules::{
     diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
@@ -21,17 +24,10 @@ use weft_rules::{
 };
 use weft_transport::{
     Handle,
-    streams::{Dialer, Service, StreamError},
+    streams::{Dialer, StreamError},
 };
 
 use super::{DiagnosisInputs, light_nodes, observation::Observation};
-use crate::{
-    Context, ControllerError, MemberDirectory, NamedMember,
-    cluster::{
-        self, AskError, ClusterClient, RequestLoad, forward::Forwarder, requests::MemberRequest,
-    },
-    context::VERSION,
-};
 
 /// Time limit for an answer, which may need a measurement and an observation. Overload extends it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -105,6 +101,12 @@ impl AskedMember {
         (self.listed.as_ref()).is_some_and(|listed| is_light(&listed.capabilities))
     }
 
+    /// Returns whether it is alive, and can send probes.
+    pub(super) fn can_probe(&self) -> bool {
+        let listed = self.listed.as_ref();
+        self.is_alive() && listed.is_some_and(|listed| !lacks_containers(&listed.capabilities))
+    }
+
     /// Returns whether its containers answer without its daemon.
     pub(super) fn is_away(&self) -> bool {
         let away = self.listed.as_ref().and_then(|listed| listed.away);
@@ -124,18 +126,6 @@ impl AskedMember {
         let listed = self.listed.as_ref();
         listed.filter(|listed| listed.member.ours || listed.member.state.is_alive())
     }
-}
-
-/// Asks a member at which address the containers of this node answer without a daemon. `None` also if it does not answer.
-pub async fn ask_for_containers(
-    dialer: &Dialer,
-    member: NodeId,
-    address: SocketAddr,
-) -> Option<SocketAddr> {
-    let query = serde_json::to_vec(&DiagnosisQuery::AwayAt(dialer.tls().node())).ok()?;
-    let request = codec::encode(&MemberRequest::Diagnose(query)).into();
-    let answer = dialer.call(member, address, Service::Keys, request, BRIEF_ANSWER_WITHIN);
-    serde_json::from_slice(&answer.await.ok()?).ok()?
 }
 
 /// The answers of this node. They may need further questions, so the client cannot own them.

@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::future::join_all;
 use rand::RngExt;
+use weft_cluster::{Context, ControllerError};
 use weft_core::model::NodeId;
 use weft_rules::diagnosis::{
     Check,
@@ -24,7 +25,6 @@ use super::{
     node::{NodeDoctor, ProbedReport, add_hint, depth},
     peers::PeerChecks,
 };
-use crate::{Context, ControllerError};
 
 /// Number of tunnels that all nodes together measure, and the least for each node. The others keep their last result.
 const TUNNELS: usize = 1_600;

@@ -1,6 +1,7 @@
 //! Decodes the messages of a diagnosis without processing them, for fuzz tests.
 
 use serde::{Serialize, de::DeserializeOwned};
+use weft_cluster::NodeArrivals;
 use weft_rules::{
     diagnosis::{
         evidence::PlaceReport,
@@ -11,8 +12,8 @@ use weft_rules::{
 };
 
 use super::{
-    arrivals::NodeArrivals, calls::DiagnosisQuery, node::ProbedReport, published::PortAnswer,
-    sandboxes::ServerAnswer, trace::EndAnswer,
+    calls::DiagnosisQuery, node::ProbedReport, published::PortAnswer, sandboxes::ServerAnswer,
+    trace::EndAnswer,
 };
 
 /// Decodes bytes as a query and as each answer, and encodes the results again.

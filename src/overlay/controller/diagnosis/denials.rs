@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::{Context, ControllerError};
 use weft_core::model::NetworkId;
 use weft_rules::{
     diagnosis::cluster::SilentMember,
@@ -14,7 +15,7 @@ use super::{
     DiagnosisInputs,
     calls::{DiagnosisClient, DiagnosisQuery, collect_answers},
 };
-use crate::{Context, ControllerError, Policies};
+use crate::Policies;
 
 /// `GET /v1/policy/denied`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]

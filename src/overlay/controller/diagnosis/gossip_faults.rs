@@ -1,25 +1,24 @@
-//! The faults of certificates, DNS and the containers of other members. Their packages do not know the registry.
+//! The faults of DNS and the containers of other members. Their packages do not know the registry.
 
 use std::sync::{Arc, OnceLock};
 
-use weft_core::model::Name;
-use weft_dns::SandboxDns;
-use weft_driver::{DataplaneHealth, Registry};
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
-use weft_transport::{Handle, streams::Tls};
-
-use super::{DaemonListeners, membership};
-use crate::{
+use weft_cluster::{
     Dependencies,
     context::{
         OVERLAY,
         faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
     },
 };
+use weft_core::model::Name;
+use weft_dns::SandboxDns;
+use weft_driver::{DataplaneHealth, Registry};
+use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
+use weft_transport::Handle;
+
+use super::{DaemonListeners, membership};
 
 pub(super) struct GossipFaults {
     handle: Handle,
-    tls: Tls,
     registry: Arc<Registry>,
     sandbox_dns: SandboxDns,
     pub(super) listeners: OnceLock<DaemonListeners>,
@@ -29,7 +28,6 @@ impl GossipFaults {
     pub(super) fn new(parts: &Dependencies, sandbox_dns: &SandboxDns) -> Self {
         Self {
             handle: parts.handle.clone(),
-            tls: parts.tls.clone(),
             registry: parts.registry.clone(),
             sandbox_dns: sandbox_dns.clone(),
             listeners: OnceLock::new(),
@@ -52,9 +50,6 @@ impl FaultSource for GossipFaults {
         };
         let address = own.member.addr;
         let mut faults = Vec::new();
-        if self.tls.stats().is_time_disputed {
-            faults.push(membership::time_dispute(&self.tls.expired_calls(), members));
-        }
         let server = self.listeners.get().and_then(|listeners| listeners.dns);
         let names = self.sandbox_dns.status(server);
         if let Some(problem) = names.and_then(|names| names.problem()) {

@@ -15,6 +15,7 @@ use nix::sys::{
     statvfs::{FsFlags, statvfs},
 };
 use tokio::task::spawn_blocking;
+use weft_cluster::{Context, ControllerError, context::OVERLAY};
 use weft_core::{
     membership::MemberStatus,
     model::{Family, Name, NetworkRecord, NodeId, Port, PortProtocol},
@@ -39,7 +40,6 @@ use super::{
     firewall::{self, FirewallError},
     gossip_faults::GossipFaults,
 };
-use crate::{Context, ControllerError, context::OVERLAY};
 
 /// Time limit of `weft doctor` for the rules of the firewall: half of the time for which a client waits for its daemon.
 const DOCTOR_LIMIT: Duration = Duration::from_secs(15);

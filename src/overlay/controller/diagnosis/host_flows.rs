@@ -9,6 +9,7 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio::{net::UdpSocket, time::timeout};
+use weft_cluster::{ControllerError, context::OVERLAY, networks::encryption};
 use weft_core::{
     model::{Name, NodeId, Port},
     paths::PairRoute,
@@ -30,7 +31,6 @@ use super::{
     host::{HostCheckPurpose, OwnHost, tcp, udp},
     observation::{ObservedPlace, PacketObserver, REPEAT_EVERY},
 };
-use crate::{ControllerError, context::OVERLAY, networks::encryption};
 
 /// Time after which the process of WireGuard counts as hung.
 const WIREGUARD_WITHIN: Duration = Duration::from_secs(2);

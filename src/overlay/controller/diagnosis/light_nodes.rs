@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use weft_agent::light::{LightFault, LightQuery, LightReplica};
+use weft_cluster::calls::AskError;
 use weft_core::{model::Name, wire::codec};
 use weft_rules::diagnosis::{
     Diagnosis, Finding, Severity,
@@ -17,7 +18,6 @@ use weft_transport::{
 };
 
 use super::{calls::DiagnosisQuery, node::ProbedReport};
-use crate::cluster::AskError;
 
 /// Asks a light node, and returns the JSON with which a daemon would answer.
 pub(super) async fn ask(

@@ -1,34 +1,11 @@
-//! The faults of members that concern certificates and containers.
+//! The faults of members that concern containers.
 
 use std::net::SocketAddr;
 
 use weft_agent::faults::members::BorrowedNodeNames;
+use weft_cluster::NamedMember;
 use weft_core::{membership::MemberStatus, model::NodeId, paths::PathPlan};
 use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
-
-use crate::NamedMember;
-
-/// Returns the fault for connections that failed because a certificate has expired for one side. `called` are the nodes that this
-/// one has called. A removed node causes no problem, and an unknown caller only while a member is down.
-pub(super) fn time_dispute(called: &[NodeId], members: &[NamedMember]) -> NodeFault {
-    let with_state = |state| {
-        let members = members.iter().map(|view| &view.member);
-        members.filter(move |member| member.state == state)
-    };
-    let has_left = |node| with_state(MemberStatus::Left).any(|member| member.node == node);
-    let remedy = "compare the clocks of the hosts, and correct the wrong one";
-    if !called.iter().copied().all(has_left) || with_state(MemberStatus::Down).next().is_some() {
-        let message = "this node and another one reject each other's connections, because a certificate has expired for one of them";
-        let fault = FaultCode::TimeDisputed.problem(FaultSubject::ThisNode, message);
-        return fault.with_remedy(": ", remedy);
-    }
-    let message = "connections with a node outside the cluster fail, because a certificate has expired for one side";
-    let fault = FaultCode::TimeDisputed.warning(FaultSubject::ThisNode, message);
-    fault.with_remedy(
-        ": ",
-        format!("stop that node if it was removed; otherwise {remedy}"),
-    )
-}
 
 /// Returns the problem if members have addresses of the other family, and no tunnel leads to them. A member that is down counts only
 /// on a node that is alone, because it may be down for this reason.
@@ -84,17 +61,4 @@ pub(super) fn away(members: &[NamedMember]) -> Option<NodeFault> {
     );
     let fault = FaultCode::DaemonAway.warning(FaultSubject::Nodes(nodes), message);
     Some(fault.with_remedy("; ", "start it"))
-}
-
-#[cfg(test)]
-mod tests {
-    use weft_rules::diagnosis::Severity;
-
-    use super::*;
-
-    #[test]
-    fn expired_caller_that_is_no_member_is_only_a_warning() {
-        assert_eq!(time_dispute(&[], &[]).severity, Severity::Warning);
-        assert_eq!(time_dispute(&[NodeId(2)], &[]).severity, Severity::Problem);
-    }
 }

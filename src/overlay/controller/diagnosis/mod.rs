@@ -3,7 +3,6 @@
 mod arrivals;
 mod backends;
 mod calls;
-mod changes;
 mod cluster;
 mod connections;
 mod decode;
@@ -34,11 +33,15 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
+use weft_cluster::{
+    ChangeRecorder, Context, ControllerError, Dependencies, EntryPublisher, MemberDirectory,
+    Networks, NodeHealth, PluginChecks, feature::NetworkFeatures,
+};
 use weft_core::model::NodeId;
 use weft_dns::SandboxDns;
 
 use self::{
-    arrivals::ChangeMonitor,
+    arrivals::ArrivalSurvey,
     calls::{DiagnosisClient, DiagnosisQuery, collect_answers},
     cluster::ClusterSurvey,
     connections::ConnectionChecks,
@@ -53,20 +56,13 @@ use self::{
     verify::ReplicaVerifier,
 };
 use crate::{
-    Context, ControllerError, Dependencies, DriverReports, EngineEndpoints, EntryPublisher,
-    MemberDirectory, Networks, Policies, Services, TrustServices, feature::NetworkFeatures,
-    status::StatusReporter,
+    DriverReports, EngineEndpoints, HostRoutes, Policies, Services, UnusedNetworks,
+    dataplane::DataplaneSlot, status::StatusReporter,
 };
 
-pub use self::{
-    arrivals::ChangeSpread,
-    changes::{ClusterChange, ClusterChanges},
-    denials::DenialReport,
-    trace::PolicyTrace,
-};
+pub use self::{arrivals::ChangeSpread, denials::DenialReport, trace::PolicyTrace};
 pub(super) use self::{calls::DiagnosisAnswers, decode::decode_any};
 pub use self::{
-    calls::ask_for_containers,
     firewall::run_program,
     host::{HostSetup, check_host},
     node::{engine_findings, kernel_finding},
@@ -86,7 +82,6 @@ pub(super) struct DiagnosisInputs<'a> {
     pub(super) parts: &'a Dependencies,
     pub(super) context: &'a Context,
     pub(super) members: &'a MemberDirectory,
-    pub(super) trust: &'a Arc<TrustServices>,
     pub(super) networks: &'a Networks,
     pub(super) publisher: &'a EntryPublisher,
     pub(super) engine: &'a EngineEndpoints,
@@ -96,6 +91,12 @@ pub(super) struct DiagnosisInputs<'a> {
     pub(super) drivers: &'a DriverReports,
     pub(super) sandbox_dns: &'a SandboxDns,
     pub(super) reporter: &'a Arc<StatusReporter>,
+    pub(super) health: &'a Arc<NodeHealth>,
+    pub(super) plugins: &'a PluginChecks,
+    pub(super) changes: &'a Arc<ChangeRecorder>,
+    pub(super) routes: &'a Arc<HostRoutes>,
+    pub(super) unused_networks: &'a Arc<UnusedNetworks>,
+    pub(super) dataplane: &'a DataplaneSlot,
 }
 
 /// Connects the parts of the diagnosis, and passes each question to one of them.
@@ -110,7 +111,9 @@ pub(super) struct Diagnostics {
     pub(super) tracer: Arc<ConnectionTracer>,
     pub(super) verifier: Arc<ReplicaVerifier>,
     pub(super) denied: Arc<DenialCollector>,
-    pub(super) changes: Arc<ChangeMonitor>,
+    pub(super) arrivals: ArrivalSurvey,
+    health: Arc<NodeHealth>,
+    changes: Arc<ChangeRecorder>,
 }
 
 impl Diagnostics {
@@ -129,8 +132,11 @@ impl Diagnostics {
                 ConnectionTracer::new(inputs, &client, &host, &sandboxes, &observer, &peers);
             let verifier = ReplicaVerifier::new(inputs, &client);
             let denied = DenialCollector::new(inputs, &client);
-            let changes = ChangeMonitor::new(inputs, &client);
             Self {
+                arrivals: ArrivalSurvey {
+                    client: client.clone(),
+                },
+                health: inputs.health.clone(),
                 client,
                 host,
                 sandboxes,
@@ -141,7 +147,7 @@ impl Diagnostics {
                 tracer,
                 verifier,
                 denied,
-                changes,
+                changes: inputs.changes.clone(),
             }
         })
     }
@@ -205,7 +211,7 @@ impl DiagnosisAnswers for Diagnostics {
                 }
                 DiagnosisQuery::PathEnd(query) => encode(self.tracer.answer_end(&query).await),
                 DiagnosisQuery::Replica => encode(self.verifier.summarise_replica().await),
-                DiagnosisQuery::Entries(table) => encode(self.verifier.hash_entries(table).await),
+                DiagnosisQuery::Entries(table) => encode(self.health.hash_entries(table).await),
                 DiagnosisQuery::Arrivals => encode(Ok(self.changes.own_arrivals().await)),
                 DiagnosisQuery::Denials(networks) => {
                     encode(self.denied.own_denials(&networks).await)

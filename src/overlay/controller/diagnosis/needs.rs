@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::timeout;
+use weft_cluster::{BlockUsage, ControllerError, SubnetUsage, ipam::NetworkIpam};
 use weft_core::model::Name;
 use weft_rules::diagnosis::{Check, Finding, absence};
 
 use super::{calls::AskedMembers, node::NodeDoctor};
-use crate::{BlockUsage, ControllerError, StatusView, SubnetUsage, ipam::NetworkIpam};
+use crate::StatusView;
 
 /// Time limit for the answer of the leader. Overload extends it.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
@@ -17,7 +18,7 @@ impl NodeDoctor {
     pub(super) async fn leader_finding(&self) -> Result<Option<Finding>, ControllerError> {
         let limit = LEADER_WITHIN * self.handle.slowdown().await?;
         let late = |_elapsed| Ok(Some("the leader does not answer in time".to_owned()));
-        let problem = timeout(limit, self.reporter.check_leader())
+        let problem = timeout(limit, self.health.check_leader())
             .await
             .unwrap_or_else(late)?;
         Ok(problem.map(|text| Check::Leader.problem(text)))

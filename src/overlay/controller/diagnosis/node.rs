@@ -9,6 +9,9 @@ use std::{
 
 use futures_util::future::{OptionFuture, join_all};
 use serde::{Deserialize, Serialize};
+use weft_cluster::{
+    Context, ControllerError, Networks, NodeHealth, PluginChecks, context::local_store::LocalStore,
+};
 use weft_core::model::{Name, NodeId};
 use weft_dataplane::Missing;
 use weft_raft::Raft;
@@ -34,9 +37,8 @@ use super::{
     published::{PortChecks, PublishedPort, report_skipped},
 };
 use crate::{
-    Context, ControllerError, DataplaneReadiness, DriverReports, EngineEndpoints, EngineView,
-    Networks, Services, StatusView, TrustServices,
-    context::local_store::LocalStore,
+    DataplaneReadiness, EngineEndpoints, EngineView, HostRoutes, Services, StatusView,
+    UnusedNetworks,
     status::{NodeInspection, StatusReporter},
 };
 
@@ -81,12 +83,14 @@ pub(crate) struct NodeDoctor {
     raft: Raft,
     tls: Tls,
     pub(super) store: LocalStore,
-    trust: Arc<TrustServices>,
     pub(super) networks: Networks,
     engine: EngineEndpoints,
     services: Services,
-    drivers: DriverReports,
-    pub(super) reporter: Arc<StatusReporter>,
+    plugins: PluginChecks,
+    routes: Arc<HostRoutes>,
+    unused_networks: Arc<UnusedNetworks>,
+    pub(super) health: Arc<NodeHealth>,
+    reporter: Arc<StatusReporter>,
     client: Arc<DiagnosisClient>,
     host: Arc<HostInspector>,
     peers: Arc<PeerChecks>,
@@ -110,11 +114,13 @@ impl NodeDoctor {
             raft: inputs.parts.raft.clone(),
             tls: inputs.parts.tls.clone(),
             store: LocalStore::new(&inputs.parts.store),
-            trust: inputs.trust.clone(),
             networks: inputs.networks.clone(),
             engine: inputs.engine.clone(),
             services: inputs.services.clone(),
-            drivers: inputs.drivers.clone(),
+            plugins: inputs.plugins.clone(),
+            routes: inputs.routes.clone(),
+            unused_networks: inputs.unused_networks.clone(),
+            health: inputs.health.clone(),
             reporter: inputs.reporter.clone(),
             client: client.clone(),
             host: host.clone(),
@@ -233,7 +239,7 @@ impl NodeDoctor {
         let measured = Box::pin(self.measure(&members, &host, tunnels, depth, pairs));
         let (measured, (), hung_engine) = tokio::try_join!(
             measured,
-            self.drivers.check_new_plugins(),
+            self.plugins.check_new_plugins(),
             self.find_hung_engine()
         )?;
         let Measured {
@@ -251,7 +257,7 @@ impl NodeDoctor {
         for (facts, port) in facts.iter().cycle().zip(&ports) {
             findings.extend(host.predict_port(&facts.firewall, port).await);
         }
-        self.networks.find_route_overlaps().await;
+        self.routes.read().await;
         let NodeInspection {
             view,
             members: listed,
@@ -293,7 +299,8 @@ impl NodeDoctor {
             return Ok(None);
         }
         let limit = ENGINE_WITHIN * self.handle.slowdown().await?;
-        let answered = tokio::time::timeout(limit, self.networks.until_engine_answers()).await;
+        let answered =
+            tokio::time::timeout(limit, self.unused_networks.until_engine_answers()).await;
         let text = format!("the Docker engine runs, but has not answered within {limit:?}");
         Ok(answered.is_err().then(|| Check::Engine.warning(text)))
     }
@@ -420,7 +427,7 @@ impl NodeDoctor {
         if nodes.is_empty() {
             return Ok(None);
         }
-        let names = self.trust.client.names_of(nodes).await?;
+        let names = self.context.names_of(nodes).await?;
         let names: Vec<&str> = names.iter().map(Name::as_str).collect();
         Ok(Some(format!(
             "containers of this node cannot reach those of {}: `weft doctor` looks for the cause",

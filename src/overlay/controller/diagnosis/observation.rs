@@ -12,6 +12,7 @@ use tokio::{
     sync::Semaphore,
     time::{Instant, interval_at},
 };
+use weft_cluster::{Context, ControllerError, context::OVERLAY};
 use weft_core::model::{EndpointId, Family, Mac, NetworkId, NodeId, Port};
 use weft_dataplane::{Inspector, link_name};
 use weft_driver::Registry;
@@ -33,7 +34,7 @@ use super::{
     rule_texts::{self, LegacyCounters},
     sandboxes::ProbeSandboxes,
 };
-use crate::{Context, ControllerError, Services, context::OVERLAY};
+use crate::Services;
 
 /// Duration of a trace, and the interval at which the probe is repeated meanwhile.
 const WINDOW: Duration = Duration::from_millis(1_200);

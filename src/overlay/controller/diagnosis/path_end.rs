@@ -12,6 +12,7 @@ use tokio::{
     net::TcpSocket,
     time::{Instant, sleep, timeout},
 };
+use weft_cluster::ControllerError;
 use weft_core::model::{Family, NetworkRecord, Port, PortProtocol};
 use weft_dataplane::{Inspector, OpenSandbox, Pinger};
 use weft_dns as dns;
@@ -31,7 +32,6 @@ use super::{
     probe::{PROBE_WITHIN, Probe, ProbeKind, ProbeServer, ProbeSource},
     trace::ConnectionTracer,
 };
-use crate::ControllerError;
 
 /// Number of pings within the time limit of a probe.
 const PINGS: u32 = 3;

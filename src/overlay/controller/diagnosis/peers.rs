@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
 
 use futures_util::future::join_all;
 use tokio::{net::TcpStream, time::timeout};
+use weft_cluster::Context;
 use weft_core::{model::NodeId, paths::TunnelPlan};
 use weft_rules::{
     diagnosis::{
@@ -28,7 +29,6 @@ use super::{
     observation::{Observation, PacketObserver},
     probe::PROBE_WITHIN,
 };
-use crate::Context;
 
 /// Number of members that are down and are contacted. Further ones are only listed.
 const CONTACTED_MAX: usize = 8;

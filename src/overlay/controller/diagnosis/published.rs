@@ -19,6 +19,7 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
+use weft_cluster::{Context, ControllerError};
 use weft_core::{
     model::{Family, NetworkId, NodeId, Port, PortProtocol},
     paths::PairRoute,
@@ -47,7 +48,7 @@ use super::{
     probe::{PROBE_WITHIN, outside},
     sandboxes::ProbeSandboxes,
 };
-use crate::{Context, ControllerError, Service, Services};
+use crate::{Service, Services, dataplane::DataplaneSlot};
 
 /// Numbers of the ports that are probed, and of the members that send.
 const PORTS_MAX: usize = 16;
@@ -149,6 +150,7 @@ impl PortServer {
 /// Probes and traces the published ports of this host.
 pub(crate) struct PortChecks {
     pub(super) context: Context,
+    dataplane: DataplaneSlot,
     pub(super) handle: Handle,
     pub(super) services: Services,
     pub(super) client: Arc<DiagnosisClient>,
@@ -167,6 +169,7 @@ impl PortChecks {
     ) -> Arc<Self> {
         Arc::new(Self {
             context: inputs.context.clone(),
+            dataplane: inputs.dataplane.clone(),
             handle: inputs.parts.handle.clone(),
             services: inputs.services.clone(),
             client: client.clone(),
@@ -186,8 +189,8 @@ impl PortChecks {
         let mut ports = open_ports(host, services, self.context.own_name().as_str()).await;
         ports.shuffle(&mut entropy());
         let is_sender = |node: &NodeId| *node != self.context.node();
-        let alive = members.iter().filter(|(_, member)| member.is_alive());
-        let mut senders: Vec<NodeId> = alive.map(|(node, _)| *node).filter(is_sender).collect();
+        let able = members.iter().filter(|(_, member)| member.can_probe());
+        let mut senders: Vec<NodeId> = able.map(|(node, _)| *node).filter(is_sender).collect();
         senders.shuffle(&mut entropy());
         senders.truncate(SENDERS);
         let listed = senders
@@ -291,8 +294,7 @@ impl PortChecks {
         });
         // A daemon without privileges cannot send them.
         let results = join_all(sent).await.into_iter();
-        let known =
-            results.take_while(|result| self.context.dataplane().is_some() || result.is_ok());
+        let known = results.take_while(|result| self.dataplane.get().is_some() || result.is_ok());
         Ok(known
             .map(|result| result.unwrap_or(PortAnswer::Closed))
             .collect())

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use weft_cluster::ControllerError;
 use weft_core::{
     model::{NetworkRecord, Port, PortMapping, PortProtocol},
     tables::ENDPOINTS,
@@ -19,7 +20,7 @@ use super::{
     published::{PortChecks, PublishedPort},
     sandboxes::RATE_LIMIT,
 };
-use crate::{ControllerError, Service};
+use crate::Service;
 
 /// Maximum number of followed backends. Further ones are not checked.
 const BACKENDS_MAX: usize = 8;

@@ -15,6 +15,10 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
+use weft_cluster::{
+    Context, ControllerError, EntryPublisher, context::local_store::LocalStore,
+    endpoints::properties::record,
+};
 use weft_core::{
     keys::parse_boolean,
     model::{EndpointId, Family, Name, NetworkId, NetworkRecord, PortProtocol},
@@ -31,10 +35,7 @@ use weft_rules::{
 use weft_store::StoredEndpoint;
 
 use super::{DiagnosisInputs, firewall, host::tcp};
-use crate::{
-    Context, ControllerError, EntryPublisher, context::local_store::LocalStore,
-    endpoints::properties::record,
-};
+use crate::dataplane::DataplaneSlot;
 
 /// How long a server answers after a request. A client starts its probes well before that, or they would reach the application.
 pub(super) const SERVED_FOR: Duration = Duration::from_secs(6);
@@ -114,6 +115,7 @@ struct RunningServer {
 /// Opens namespaces for probes, and runs their servers.
 pub(crate) struct ProbeSandboxes {
     context: Context,
+    dataplane: DataplaneSlot,
     store: LocalStore,
     publisher: EntryPublisher,
     servers: ProbeServers,
@@ -123,6 +125,7 @@ impl ProbeSandboxes {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>) -> Arc<Self> {
         Arc::new(Self {
             context: inputs.context.clone(),
+            dataplane: inputs.dataplane.clone(),
             store: LocalStore::new(&inputs.parts.store),
             publisher: inputs.publisher.clone(),
             servers: ProbeServers::default(),
@@ -215,7 +218,7 @@ impl ProbeSandboxes {
 
     /// Returns the namespace of a network with its path; `None` if this host has no endpoint in it.
     pub(super) async fn open_network(&self, network: NetworkId) -> Option<(String, Inspector)> {
-        let dataplane = self.context.dataplane()?;
+        let dataplane = self.dataplane.get()?;
         let path = dataplane.namespace_path(network)?.display().to_string();
         let inspector = Inspector::open(Some(dataplane.namespace(network).ok()??)).await;
         Some((path, inspector.ok()?))

@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::{Context, ControllerError, calls::AskError, context::local_store::LocalStore};
 use weft_core::{
     model::{Name, NodeId, Port, PortProtocol},
     paths::PathKind,
@@ -34,10 +35,7 @@ use super::{
     peers::PeerChecks,
     sandboxes::{ProbeSandboxes, RATE_LIMIT},
 };
-use crate::{
-    Context, ControllerError, Policies, Services, cluster::AskError,
-    context::local_store::LocalStore,
-};
+use crate::{Policies, Services};
 
 /// `GET /v1/trace`: a trace, with the position of the policy among its steps.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]

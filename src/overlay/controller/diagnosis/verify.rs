@@ -6,19 +6,18 @@ use std::{
     time::Duration,
 };
 
-use tokio::{task::spawn_blocking, time::sleep};
-use weft_core::{model::NetworkId, netdb::SyncState};
+use tokio::time::sleep;
+use weft_cluster::{Context, ControllerError, NodeHealth, feature::NetworkFeatures};
 use weft_rules::diagnosis::{
     cluster::SilentMember,
-    replicas::{self, Difference, EntryHashes, ReplicaSummary, TableId, Verification},
+    replicas::{self, Difference, EntryHashes, ReplicaSummary, Verification},
 };
-use weft_transport::Handle;
 
 use super::{
     DiagnosisInputs,
     calls::{AskedMembers, DiagnosisClient, DiagnosisQuery, collect_answers},
 };
-use crate::{Context, ControllerError, DriverReports, feature::NetworkFeatures};
+use crate::DriverReports;
 
 /// Number of comparisons that must show a difference, and the pause in which a change arrives.
 const COMPARISONS: usize = 3;
@@ -32,7 +31,7 @@ type Differences = BTreeSet<(Difference, Option<u64>)>;
 /// Compares the nodes with each other.
 pub(crate) struct ReplicaVerifier {
     context: Context,
-    handle: Handle,
+    health: Arc<NodeHealth>,
     features: NetworkFeatures,
     drivers: DriverReports,
     client: Arc<DiagnosisClient>,
@@ -42,7 +41,7 @@ impl ReplicaVerifier {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
         Arc::new(Self {
             context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
+            health: inputs.health.clone(),
             features: inputs.features.clone(),
             drivers: inputs.drivers.clone(),
             client: client.clone(),
@@ -132,19 +131,7 @@ impl ReplicaVerifier {
     }
 
     pub(super) async fn summarise_replica(&self) -> Result<ReplicaSummary, ControllerError> {
-        let mut summary = ReplicaSummary::default();
-        for (network, state) in self.handle.networks().await? {
-            if state == SyncState::Syncing && network != NetworkId::CLUSTER {
-                continue;
-            }
-            let entries = self.handle.list(network, None).await?;
-            summary.networks.insert(network);
-            summary.entries += entries.len() as u64;
-            let digests = spawn_blocking(move || replicas::digests(&entries)).await;
-            summary
-                .digests
-                .extend(digests.map_err(|_cancelled| ControllerError::Stopped)?);
-        }
+        let mut summary = self.health.summarise_replica().await?;
         for (network, view) in self.drivers.dataplane(None).await? {
             let items = view.compared.into_iter();
             let items = items.chain(self.features.compare(network.id).await?);
@@ -155,14 +142,5 @@ impl ReplicaVerifier {
                 .extend(texts.map(|text| (network.name.clone(), text)));
         }
         Ok(summary)
-    }
-
-    pub(super) async fn hash_entries(
-        &self,
-        (network, table): TableId,
-    ) -> Result<EntryHashes, ControllerError> {
-        Ok(replicas::hashes(
-            &self.handle.list(network, Some(table)).await?,
-        ))
     }
 }

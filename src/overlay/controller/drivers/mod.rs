@@ -1,13 +1,15 @@
 //! Details for diagnosis: drivers, plugins and the data plane.
 
-mod health;
 mod tunnel_guard;
 mod underlays;
 pub(super) mod warnings;
 
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
-use tokio::sync::watch;
+use weft_cluster::{
+    Cluster, Context, ControllerError, DriverInfo, DriverKind, PluginChecks,
+    context::faults::FaultReporter, ipam::NetworkIpam,
+};
 use weft_core::model::{Name, NetworkRecord};
 use weft_driver::{
     DEFAULT_IPAM, DataplaneView, NULL_IPAM, PluginHealth, PluginListed, Registry, RegistryError,
@@ -15,10 +17,7 @@ use weft_driver::{
 };
 use weft_transport::Handle;
 
-use super::{
-    Context, ControllerError, Dependencies, DriverInfo, DriverKind, Networks,
-    context::faults::FaultReporter, ipam::NetworkIpam,
-};
+use crate::{dataplane::DataplaneSlot, routes::HostRoutes};
 
 /// Reports the state of drivers and plugins.
 #[derive(Clone)]
@@ -28,23 +27,30 @@ pub struct DriverReports {
     registry: Arc<Registry>,
     /// The interval at which keys are rotated.
     key_lifetime: Duration,
-    /// The plugins in use, each with the reason if it does not work.
-    plugin_faults: watch::Sender<BTreeMap<Name, Option<String>>>,
-    plugin_reporter: Arc<FaultReporter>,
+    plugins: PluginChecks,
     guard_reporter: Arc<FaultReporter>,
     dataplane_faults: Arc<warnings::DataplaneFaults>,
 }
 
 impl DriverReports {
-    pub(super) fn new(parts: &Dependencies, context: &Context, networks: &Networks) -> Self {
-        let dataplane_faults = warnings::DataplaneFaults::new(context, &parts.registry, networks);
+    pub(super) fn new(
+        cluster: &Cluster,
+        routes: &Arc<HostRoutes>,
+        dataplane: &DataplaneSlot,
+    ) -> Self {
+        let (parts, context) = (&cluster.parts, &cluster.context);
+        let dataplane_faults = warnings::DataplaneFaults {
+            context: context.clone(),
+            registry: parts.registry.clone(),
+            routes: routes.clone(),
+            dataplane: dataplane.clone(),
+        };
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
             registry: parts.registry.clone(),
             key_lifetime: parts.lifetimes.datagram_key,
-            plugin_faults: watch::Sender::default(),
-            plugin_reporter: context.faults().reporter(),
+            plugins: cluster.plugins.clone(),
             guard_reporter: context.faults().reporter(),
             dataplane_faults: context.faults().register(dataplane_faults),
         }
@@ -107,7 +113,7 @@ impl DriverReports {
             });
             ControlFlow::Continue(())
         });
-        let faults = self.plugin_faults();
+        let faults = self.plugins.plugin_faults();
         for view in views.iter_mut().filter(|view| !view.built_in) {
             view.problem = faults.get(&view.name).cloned().flatten();
         }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
+use weft_cluster::context::OVERLAY;
 use weft_core::{model::NetworkRecord, tables::NETWORKS};
 use weft_dataplane::{Dataplane, TunnelGuard};
 use weft_rules::{
@@ -12,7 +13,6 @@ use weft_rules::{
 use weft_transport::{RowEvent, Stopped};
 
 use super::DriverReports;
-use crate::context::OVERLAY;
 
 /// Interval of comparisons, because notifications of the kernel can be lost.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);

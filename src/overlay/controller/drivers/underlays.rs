@@ -5,6 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use rand::RngExt;
 use tokio::sync::watch;
 use weft_agent::tables::pending_removals::FIRST_RETRY;
+use weft_cluster::context::entropy;
 use weft_core::{
     model::{NetworkId, NodeId},
     tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
@@ -14,7 +15,6 @@ use weft_rules::overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret};
 use weft_transport::{PutError, RowEvent, Stopped, clock};
 
 use super::DriverReports;
-use crate::context::entropy;
 
 impl DriverReports {
     /// Publishes the underlay and the WireGuard keys of this node. Returns when the node stops.

@@ -4,6 +4,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
+use weft_cluster::{
+    Context, ControllerError,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults, log_fault},
+    },
+};
 use weft_core::model::{Name, NetworkId, NodeId};
 use weft_dataplane::WIREGUARD_INTERFACE;
 use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
@@ -13,13 +20,7 @@ use weft_rules::{
 };
 use weft_transport::{Stopped, clock::next_tick};
 
-use crate::{
-    Context, ControllerError, DriverReports, Networks,
-    context::{
-        OVERLAY,
-        faults::{FaultInputs, FaultSource, FoundFaults, log_fault},
-    },
-};
+use crate::{DriverReports, dataplane::DataplaneSlot, routes::HostRoutes};
 
 const FIND_CAUSE: &str = "`weft doctor` looks for the cause";
 /// Interval at which new warnings are logged.
@@ -49,20 +50,13 @@ impl DriverReports {
 
 /// Finds the warnings of the overlay driver, and the routes that overlap its networks.
 pub(super) struct DataplaneFaults {
-    context: Context,
-    registry: Arc<Registry>,
-    networks: Networks,
+    pub(super) context: Context,
+    pub(super) registry: Arc<Registry>,
+    pub(super) routes: Arc<HostRoutes>,
+    pub(super) dataplane: DataplaneSlot,
 }
 
 impl DataplaneFaults {
-    pub(super) fn new(context: &Context, registry: &Arc<Registry>, networks: &Networks) -> Self {
-        Self {
-            context: context.clone(),
-            registry: registry.clone(),
-            networks: networks.clone(),
-        }
-    }
-
     /// Returns the current warnings. Without a data plane there are none.
     async fn find(&self) -> Result<Vec<NodeFault>, ControllerError> {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
@@ -71,8 +65,8 @@ impl DataplaneFaults {
         let Some(DataplaneHealth::Active { warnings, .. }) = health else {
             return Ok(Vec::new());
         };
-        let mut faults = self.networks.route_overlaps();
-        if let Some(dataplane) = self.context.dataplane() {
+        let mut faults = self.routes.overlaps();
+        if let Some(dataplane) = self.dataplane.get() {
             faults.extend(dataplane.former_wireguard().await.map(former_wireguard));
         }
         if warnings.is_empty() {

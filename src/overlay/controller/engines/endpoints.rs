@@ -15,28 +15,28 @@ use std::{
 
 use tokio::{sync::watch, time::sleep};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::{
-    allocator::{TransferReply, WantedAddress},
-    model::{
-        EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, NodeId, Prefix,
-    },
-};
-use weft_raft::Raft;
-use weft_store::{EngineNotes, StoredContainer, StoredEndpoint};
-
-use crate::{
-    AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints, EngineEndpoint,
-    EngineView, EntryPublisher, IpamDrivers, Networks, ReservedAddress,
+use weft_cluster::{
+    AddressLeases, Cluster, Context, ControllerError, EndpointView, Endpoints, EntryPublisher,
+    Networks,
     addresses::{needs_leader, with_length},
-    cluster::requests::AddressQuery,
     context::{
         entropy,
         local_store::LocalStore,
         lookups::{address_requests, has_address},
         network_locks::NetworkLocks,
     },
-    endpoints::{mac_of, sandboxes::is_without_sandbox},
-    ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
+    endpoints::mac_of,
+    ipam::{AddressOwner, IpamDrivers, NetworkIpam, journal::ReleaseScope},
+};
+use weft_core::model::{
+    EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, Prefix,
+};
+use weft_raft::Raft;
+use weft_store::{EngineNotes, StoredContainer, StoredEndpoint};
+
+use crate::{
+    EngineEndpoint, EngineView, ReservedAddress,
+    sandboxes::{Sandboxes, stored::is_without_sandbox},
 };
 
 /// How long after its start a node expects other nodes to boot: until then an engine's request waits for a leader.
@@ -70,6 +70,7 @@ pub struct EngineEndpoints {
     addresses: Arc<AddressLeases>,
     networks: Arc<Networks>,
     endpoints: Arc<Endpoints>,
+    sandboxes: Arc<Sandboxes>,
     /// Addresses that the engine has requested since this daemon started.
     reserved_since_start: Arc<Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
     /// Addresses that the engine has released while their endpoint exists. They are freed with it.
@@ -79,26 +80,18 @@ pub struct EngineEndpoints {
 }
 
 impl EngineEndpoints {
-    pub(crate) fn new(
-        parts: &Dependencies,
-        context: &Context,
-        locks: &Arc<NetworkLocks>,
-        publisher: &EntryPublisher,
-        ipam: &IpamDrivers,
-        addresses: &AddressLeases,
-        networks: &Networks,
-        endpoints: &Endpoints,
-    ) -> Self {
+    pub(crate) fn new(cluster: &Cluster, sandboxes: &Arc<Sandboxes>) -> Self {
         Self {
-            context: context.clone(),
-            raft: parts.raft.clone(),
-            store: LocalStore::new(&parts.store),
-            locks: locks.clone(),
-            publisher: Arc::new(publisher.clone()),
-            ipam: Arc::new(ipam.clone()),
-            addresses: Arc::new(addresses.clone()),
-            networks: Arc::new(networks.clone()),
-            endpoints: Arc::new(endpoints.clone()),
+            context: cluster.context.clone(),
+            raft: cluster.parts.raft.clone(),
+            store: cluster.store.clone(),
+            locks: cluster.locks.clone(),
+            publisher: Arc::new(cluster.publisher.clone()),
+            ipam: Arc::new(cluster.ipam.clone()),
+            addresses: Arc::new(cluster.addresses.clone()),
+            networks: Arc::new(cluster.networks.clone()),
+            endpoints: Arc::new(cluster.endpoints.clone()),
+            sandboxes: sandboxes.clone(),
             reserved_since_start: Arc::default(),
             released_early: Arc::default(),
             state: watch::Sender::default(),
@@ -215,23 +208,6 @@ impl EngineEndpoints {
             Some(format!("network {}: {problem}", network.name))
         }));
         Ok(Some(state))
-    }
-
-    /// Answers the request of another node for an address.
-    pub(crate) async fn answer_addresses(
-        &self,
-        from: NodeId,
-        query: AddressQuery,
-    ) -> Result<TransferReply, ControllerError> {
-        let this = self.clone();
-        let answer = async move {
-            let network = this.context.network_by_id(query.network).await?;
-            if let WantedAddress::Specific(address) = query.wanted {
-                this.free_if_abandoned(&network, address).await?;
-            }
-            this.addresses.transfer(&network, from, query.wanted).await
-        };
-        self.context.run_to_completion(answer).await
     }
 
     /// Reserves an address of a family for a later endpoint: the wanted one, or any.
@@ -437,7 +413,7 @@ impl EngineEndpoints {
     /// Frees an address that an engine held before this daemon started, if its container has ended since.
     ///
     /// The engine does not repeat the calls that it made while the daemon was stopped.
-    async fn free_if_abandoned(
+    pub(crate) async fn free_if_abandoned(
         &self,
         network: &NetworkRecord,
         address: IpAddr,
@@ -531,9 +507,15 @@ impl EngineEndpoints {
         let this = self.clone();
         self.context
             .run_to_completion(async move {
-                this.endpoints
-                    .join_now(&network, &endpoint.to_string(), sandbox.as_deref())
-                    .await
+                let endpoint = endpoint.to_string();
+                match sandbox {
+                    Some(path) => {
+                        this.sandboxes
+                            .join_for_engine(&network, &endpoint, &path)
+                            .await
+                    }
+                    None => this.endpoints.join_now(&network, &endpoint).await,
+                }
             })
             .await
     }

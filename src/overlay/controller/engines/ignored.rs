@@ -8,6 +8,14 @@ use std::{
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_cluster::{
+    ControllerError, UpdateEndpoint,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
+    },
+};
 use weft_core::{
     keys::{self, KEYS},
     model::{
@@ -22,16 +30,6 @@ use weft_rules::{
         quote,
     },
     services::labels,
-};
-
-use super::properties::UpdateEndpoint;
-use crate::{
-    ControllerError,
-    context::{
-        OVERLAY,
-        faults::{FaultInputs, FaultSource, FoundFaults},
-        local_store::LocalStore,
-    },
 };
 
 /// Maximum number of images that are remembered as logged. At the limit all are forgotten, and logged again.
@@ -130,7 +128,7 @@ impl IgnoredInput {
 }
 
 /// The reports of the runtimes since the start of this daemon.
-pub(super) struct IgnoredInputs {
+pub(crate) struct IgnoredInputs {
     store: LocalStore,
     reports: Mutex<IgnoredReports>,
 }
@@ -143,22 +141,22 @@ struct IgnoredReports {
 }
 
 impl IgnoredInputs {
-    pub(super) fn new(store: LocalStore) -> Self {
+    pub(crate) fn new(store: LocalStore) -> Self {
         Self {
             store,
             reports: Mutex::default(),
         }
     }
 
-    /// Records the report in an update, and returns the update without it.
-    pub(super) fn record(
+    /// Records the report in an update, and removes it there.
+    pub(crate) fn record(
         &self,
         network: &NetworkRecord,
         endpoint: EndpointId,
-        mut update: UpdateEndpoint,
-    ) -> UpdateEndpoint {
+        update: &mut UpdateEndpoint,
+    ) {
         let Some(labels) = &mut update.labels else {
-            return update;
+            return;
         };
         let json = labels.remove(keys::IGNORED);
         let ignored = json.and_then(|json| serde_json::from_str(&json).ok());
@@ -182,7 +180,6 @@ impl IgnoredInputs {
             }
             reports.by_endpoint.insert((network.id, endpoint), ignored);
         }
-        update
     }
 
     /// Returns the warnings about the options of these networks, and about the containers of this node. Each text occurs once.

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_controller::IgnoredInput;
+use crate::IgnoredInput;
 use weft_core::{
     keys::{KeyError, is_of_runtime, is_of_weft, needs_network, unused_label},
     model::{ContainerLabels, Port},
@@ -31,7 +31,7 @@ const OF_COMPOSE_CONTAINERS: [&str; 2] = [
 
 /// The labels of a container that count, and those that do not.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(super) struct OwnLabels {
+pub struct OwnLabels {
     labels: ContainerLabels,
     ignored: IgnoredInput,
     keys: Option<BTreeSet<String>>,
@@ -39,11 +39,7 @@ pub(super) struct OwnLabels {
 
 impl OwnLabels {
     /// Selects from all labels of a container. `of_image` is `None` if the image is unknown; then no label counts.
-    pub(super) fn new(
-        all: ContainerLabels,
-        image: &str,
-        of_image: Option<&ContainerLabels>,
-    ) -> Self {
+    pub fn new(all: ContainerLabels, image: &str, of_image: Option<&ContainerLabels>) -> Self {
         let Some(of_image) = of_image else {
             let ignored = IgnoredInput {
                 image: image.to_owned(),
@@ -63,7 +59,7 @@ impl OwnLabels {
     }
 
     /// The same with the keys of the labels that differ from those of the image.
-    pub(super) fn with_keys(all: ContainerLabels, image: &str, keys: BTreeSet<String>) -> Self {
+    pub fn with_keys(all: ContainerLabels, image: &str, keys: BTreeSet<String>) -> Self {
         let (mut labels, inherited) = split(all, &keys);
         let restricting = labels
             .keys()
@@ -91,27 +87,27 @@ impl OwnLabels {
     }
 
     /// Returns the argument for [`Self::with_keys`]; `None` if it is unknown, empty or larger than [`OWN_BYTES_MAX`].
-    pub(super) fn keys(&self) -> Option<&BTreeSet<String>> {
+    pub fn keys(&self) -> Option<&BTreeSet<String>> {
         self.keys.as_ref()
     }
 
     /// Returns the first key that the user has set, and that has no effect outside the networks of Weft.
-    pub(super) fn first_for_network(&self) -> Option<&String> {
+    pub fn first_for_network(&self) -> Option<&String> {
         self.keys.iter().flatten().find(|key| needs_network(key))
     }
 
     /// Returns the value of a label that counts.
-    pub(super) fn get(&self, key: &str) -> Option<&String> {
+    pub fn get(&self, key: &str) -> Option<&String> {
         self.labels.get(key)
     }
 
     /// Returns whether the labels of the image were known.
-    pub(super) fn is_verified(&self) -> bool {
+    pub fn is_verified(&self) -> bool {
         self.ignored.unverified.is_empty()
     }
 
     /// Returns the labels for the daemon. `options` names the unapplied options of the runtime's network.
-    pub(super) fn report(&self, options: &[String]) -> ContainerLabels {
+    pub fn report(&self, options: &[String]) -> ContainerLabels {
         let ignored = IgnoredInput {
             options: options.to_vec(),
             ..self.ignored.clone()
@@ -129,7 +125,7 @@ impl OwnLabels {
 }
 
 /// Adds the lowest exposed TCP port to labels for Traefik, as their default. The ports are written as `80/tcp`.
-pub(super) fn with_exposed_port<'a>(
+pub fn with_exposed_port<'a>(
     mut labels: ContainerLabels,
     exposed: impl Iterator<Item = &'a String>,
 ) -> ContainerLabels {
@@ -145,7 +141,7 @@ pub(super) fn with_exposed_port<'a>(
 }
 
 /// Returns the value of the label for the ports that a runtime publishes, which are written as `80/tcp`; `None` without any.
-pub(super) fn published_ports<'a>(ports: impl Iterator<Item = &'a String>) -> Option<String> {
+pub fn published_ports<'a>(ports: impl Iterator<Item = &'a String>) -> Option<String> {
     let ports = BTreeSet::from_iter(ports.filter_map(|port| port.parse::<Port>().ok()));
     let texts = Vec::from_iter(ports.iter().take(PUBLISHED_MAX).map(Port::to_string));
     (!texts.is_empty()).then(|| texts.join(","))

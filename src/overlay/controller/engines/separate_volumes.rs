@@ -5,6 +5,10 @@
 use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
+use weft_cluster::{
+    Context, ControllerError,
+    context::faults::{FaultInputs, FaultSource, FoundFaults},
+};
 use weft_core::{
     keys::{REPLICAS, STATEFUL},
     model::{NetworkRecord, printable},
@@ -13,14 +17,9 @@ use weft_core::{
 use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_transport::Handle;
 
-use crate::{
-    Context, ControllerError,
-    context::faults::{FaultInputs, FaultSource, FoundFaults},
-};
-
-pub(super) struct SeparateVolumes {
-    pub(super) context: Context,
-    pub(super) handle: Handle,
+pub(crate) struct SeparateVolumes {
+    pub(crate) context: Context,
+    pub(crate) handle: Handle,
 }
 
 impl SeparateVolumes {

@@ -5,7 +5,7 @@ use weft_driver::{Options, bridge_options};
 use weft_rules::policy::is_policy_option;
 
 /// Returns the names of the restricting options, and `NAME=VALUE` for those of Weft. Another policy is refused at the creation.
-pub(super) fn unapplied_options(added: &Options, is_internal: bool) -> Vec<String> {
+pub fn unapplied_options(added: &Options, is_internal: bool) -> Vec<String> {
     let of_weft = added.iter().filter(|(name, _)| {
         keys::is_of_weft(name) && *name != keys::NETWORK && !is_policy_option(name)
     });

@@ -6,6 +6,14 @@ use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
 use serde::Deserialize;
+use weft_cluster::{
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
+    },
+    endpoints::properties::indexed_record,
+};
 use weft_core::{
     keys::{self, KeyError, KeyPlace},
     model::{ContainerLabels, NetworkId, NetworkRecord, printable},
@@ -20,15 +28,7 @@ use weft_rules::{
 };
 use weft_store::{EndpointIndex, StoredEndpoint};
 
-use super::properties::indexed_record;
-use crate::{
-    PROJECT_LABEL,
-    context::{
-        OVERLAY,
-        faults::{FaultInputs, FaultSource, FoundFaults},
-        local_store::LocalStore,
-    },
-};
+use crate::PROJECT_LABEL;
 
 /// Maximum number of such labels of a container, and of characters of each text. Further labels are reported when these are corrected.
 const LABELS_MAX: usize = 8;
@@ -36,7 +36,7 @@ const LENGTH_MAX: usize = 80;
 /// The labels that count in each letter case of their key. For the others, the last one counts.
 const COMBINED: [&str; 3] = [keys::ALLOW, keys::NETWORK, keys::REPLICAS];
 
-pub(super) struct UnusedKeys(pub(super) LocalStore);
+pub(crate) struct UnusedKeys(pub(crate) LocalStore);
 
 /// The part of a network's definition in Docker that Weft copies, and may not apply.
 #[derive(Default, Deserialize)]
@@ -48,7 +48,7 @@ struct CopiedDefinition {
 }
 
 /// Returns the labels to store for those that have no effect in a network.
-pub(super) fn of_labels(network: &NetworkRecord, all: &ContainerLabels) -> ContainerLabels {
+pub(crate) fn of_labels(network: &NetworkRecord, all: &ContainerLabels) -> ContainerLabels {
     let shorten = |text: &str| text.chars().take(LENGTH_MAX).collect::<String>();
     let of_weft = all.iter().filter(|(key, _)| keys::is_of_weft(key));
     let last = BTreeMap::from_iter(

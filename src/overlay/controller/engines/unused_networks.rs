@@ -4,23 +4,23 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use weft_cluster::{
+    Cluster, Context, ControllerError, CreateNetwork, Networks,
+    calls::{AskError, ClusterClient, RequestLoad, requests::MemberRequest},
+    context::local_store::LocalStore,
+};
 use weft_core::{
     allocator::AllocatorError,
     keys,
     model::{NetworkId, NetworkRecord, Prefix},
-    tables::{SERVICES, is_reserved},
+    tables::SERVICES,
 };
 use weft_rules::{
     policy::{self, NetworkPolicy},
     services::reservations::is_reservation,
 };
-use weft_transport::MemberView;
-
-use super::Networks;
-use crate::{
-    ControllerError, CreateNetwork,
-    cluster::{AskError, RequestLoad, requests::MemberRequest},
-};
+use weft_transport::{Handle, MemberView};
 
 /// Option of a network with its definition in Docker or Compose.
 pub const DEFINITION_OPTION: &str = keys::DEFINITION;
@@ -40,7 +40,46 @@ pub trait EngineContainers: Send + Sync {
     }
 }
 
-impl Networks {
+/// Finds and removes such networks.
+#[doc(hidden)]
+pub struct UnusedNetworks {
+    context: Context,
+    handle: Handle,
+    cluster: ClusterClient,
+    store: LocalStore,
+    networks: Networks,
+    engine_containers: watch::Sender<Option<Arc<dyn EngineContainers>>>,
+}
+
+impl UnusedNetworks {
+    pub(crate) fn new(cluster: &Cluster) -> Arc<Self> {
+        Arc::new(Self {
+            context: cluster.context.clone(),
+            handle: cluster.parts.handle.clone(),
+            cluster: ClusterClient::new(&cluster.parts, &cluster.context),
+            store: cluster.store.clone(),
+            networks: cluster.networks.clone(),
+            engine_containers: watch::Sender::default(),
+        })
+    }
+
+    /// Returns whether the engine has a container in a network, running or not. `true` if that is unknown.
+    pub(crate) async fn has_containers(&self, network: NetworkId) -> bool {
+        let Ok(mut copies) = self.store.access(|store| store.engine_networks()).await else {
+            return true;
+        };
+        copies.retain(|_, copied| *copied == network);
+        let engine = self.engine_containers.borrow().clone();
+        for id in copies.keys() {
+            if let Some(engine) = &engine
+                && engine.use_network(id).await
+            {
+                return true;
+            }
+        }
+        false
+    }
+
     /// See [`EngineContainers::until_answered`]. Returns at once without an engine.
     pub(crate) async fn until_engine_answers(&self) {
         let engine = self.engine_containers.borrow().clone();
@@ -50,18 +89,16 @@ impl Networks {
     }
 
     /// Lets [`Self::free_subnet_of_compose`] consider the stopped containers of this host.
-    #[doc(hidden)]
     pub fn set_engine_containers(&self, containers: Arc<dyn EngineContainers>) {
         self.engine_containers.send_replace(Some(containers));
     }
 
-    /// As [`Self::create`], but unused networks of Compose do not block the subnets.
-    #[doc(hidden)]
+    /// As [`Networks::create`], but unused networks of Compose do not block the subnets.
     pub async fn create_replacing_unused(
         &self,
         request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
-        let created = Box::pin(self.create(request.clone())).await;
+        let created = Box::pin(self.networks.create(request.clone())).await;
         if !matches!(
             created,
             Err(ControllerError::Refused(AllocatorError::Overlap { .. }))
@@ -71,12 +108,11 @@ impl Networks {
         for subnet in request.subnets.iter().filter_map(|subnet| subnet.prefix) {
             self.free_subnet_of_compose(subnet).await?;
         }
-        Box::pin(self.create(request)).await
+        Box::pin(self.networks.create(request)).await
     }
 
     /// Removes the unused networks of Compose that overlap a subnet. One with a changed policy stays, because the request may come
     /// from a former file of its project.
-    #[doc(hidden)]
     pub async fn free_subnet_of_compose(&self, subnet: Prefix) -> Result<(), ControllerError> {
         for network in self.context.network_list().await? {
             let mut prefixes = network.subnets.iter().map(|other| other.prefix.0);
@@ -91,39 +127,16 @@ impl Networks {
 
     /// Removes a network if Compose has created it and no host uses it. It counts as used if a member does not answer. Returns whether
     /// it no longer exists.
-    #[doc(hidden)]
     pub async fn remove_if_unused(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {
         if !is_of_compose(network) || !self.is_unused(network).await? {
             return Ok(false);
         }
         tracing::info!(network = %network.name, "removing an unused network of Compose: a new network needs its name or its subnet");
-        match self.remove(network.name.as_str()).await {
+        match self.networks.remove(network.name.as_str()).await {
             Ok(()) | Err(ControllerError::NoSuchNetwork(_)) => Ok(true),
             Err(ControllerError::NetworkInUse { .. }) => Ok(false),
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns whether this host has an endpoint or a container in a network, or knows a table entry of it. `true` if that is unknown.
-    pub(crate) async fn is_used_here(&self, network: NetworkId) -> bool {
-        let Ok(mut copies) = self.store.access(|store| store.engine_networks()).await else {
-            return true;
-        };
-        copies.retain(|_, copied| *copied == network);
-        let engine = self.engine_containers.borrow().clone();
-        for id in copies.keys() {
-            if let Some(engine) = &engine
-                && engine.use_network(id).await
-            {
-                return true;
-            }
-        }
-        let endpoints = self.store.own_endpoints(network).await;
-        if !endpoints.is_ok_and(|endpoints| endpoints.is_empty()) {
-            return true;
-        }
-        let entries = self.handle.list(network, None).await;
-        !entries.is_ok_and(|entries| entries.iter().all(|entry| is_reserved(&entry.table)))
     }
 
     async fn is_unused(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {
@@ -144,7 +157,7 @@ impl Networks {
 
     async fn is_used_on(&self, member: MemberView, network: NetworkId) -> Result<bool, AskError> {
         if member.ours {
-            return Ok(self.is_used_here(network).await);
+            return Ok(self.networks.is_used_here(network).await);
         }
         let request = MemberRequest::NetworkUse(network);
         self.cluster

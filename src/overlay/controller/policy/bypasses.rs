@@ -8,6 +8,14 @@ use std::{
 
 use futures_util::FutureExt;
 use tokio::sync::watch;
+use weft_cluster::{
+    ControllerError,
+    context::{
+        faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
+    },
+    endpoints::properties,
+};
 use weft_core::{
     model::{Name, NetworkRecord, PolicyRecord, printable},
     tables::POLICY,
@@ -22,14 +30,6 @@ use weft_rules::{
 };
 
 use super::uplinks::{GuardedSandbox, UplinkGuard};
-use crate::{
-    ControllerError,
-    context::{
-        faults::{FaultInputs, FaultSource, FoundFaults},
-        local_store::LocalStore,
-    },
-    endpoints::properties,
-};
 
 /// Time after which a sandbox that cannot be read is reported. Older engines create it after the join.
 const UNREADABLE_MAX: Duration = Duration::from_secs(10);

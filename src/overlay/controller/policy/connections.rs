@@ -2,10 +2,9 @@
 
 use std::{io, net::SocketAddr, path::Path};
 
+use weft_cluster::{ControllerError, context::local_store::LocalStore};
 use weft_core::model::NetworkRecord;
 use weft_dataplane::{Inspector, OpenConnection, OpenSandbox};
-
-use crate::{ControllerError, context::local_store::LocalStore};
 
 /// Maximum number of connections of one sandbox. For further ones, the sender of the next packet counts as the client.
 const CONNECTIONS_MAX: usize = 65_536;

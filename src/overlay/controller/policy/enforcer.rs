@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval, timeout};
+use weft_cluster::{ControllerError, ServiceError};
 use weft_core::{
     model::{EndpointId, Name, NetworkId, NetworkRecord},
     tables::CAPABILITIES,
@@ -11,13 +12,7 @@ use weft_rules::policy::{DenialCounts, NetworkDenials};
 use weft_transport::{Handle, Stopped};
 
 use super::{Policies, rules::PolicyRules};
-use crate::{
-    ControllerError, ServiceError,
-    feature::{
-        entries::watch_entries,
-        reconciler::{FeatureRules, Reconciler},
-    },
-};
+use crate::reconciler::{FeatureRules, Reconciler, entries::watch_entries};
 
 /// Interval at which the denied flows are read.
 const READ_EVERY: Duration = Duration::from_secs(2);

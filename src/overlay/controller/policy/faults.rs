@@ -4,6 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{sync::Mutex, time::Instant};
+use weft_cluster::{
+    ControllerError,
+    context::{
+        OVERLAY,
+        faults::{FaultInputs, FaultSource, FoundFaults},
+    },
+    endpoints::properties,
+};
 use weft_core::{
     model::{EndpointId, EndpointRecord, NetworkRecord, PolicyRecord},
     tables::POLICY,
@@ -17,14 +25,6 @@ use weft_rules::{
 };
 
 use super::{Policies, bypasses::is_unrestricted, options::applies_policy};
-use crate::{
-    ControllerError,
-    context::{
-        OVERLAY,
-        faults::{FaultInputs, FaultSource, FoundFaults},
-    },
-    endpoints::properties,
-};
 
 /// Time after which a container without known labels is reported.
 const PENDING_MAX: Duration = Duration::from_secs(10);

@@ -1,6 +1,10 @@
 //! The part of the policy in the operations on networks and endpoints.
 
 use futures_util::future::BoxFuture;
+use weft_cluster::{
+    ServiceError, UpdateNetwork, endpoints::properties, extension::StepResult,
+    feature::NetworkFeature,
+};
 use weft_core::{
     model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
     tables::{COMPOSE_SERVICES, POLICY},
@@ -14,14 +18,9 @@ use weft_rules::{
 use weft_store::{Store, StoredEndpoint};
 
 use super::{Policies, options::check_syntax, rules};
-use crate::{
-    ServiceError, UpdateNetwork,
-    endpoints::properties,
-    feature::{FeatureResult, NetworkFeature},
-};
 
 impl NetworkFeature for Policies {
-    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> FeatureResult<'a> {
+    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> StepResult<'a> {
         Box::pin(async move {
             check_syntax(driver, options)?;
             self.check_members(&NetworkPolicy::read(driver, options))
@@ -35,7 +34,7 @@ impl NetworkFeature for Policies {
         request: &'a UpdateNetwork,
         before: &'a NetworkRecord,
         after: &'a mut NetworkRecord,
-    ) -> FeatureResult<'a> {
+    ) -> StepResult<'a> {
         Box::pin(async move {
             if !changes_policy(request) {
                 return Ok(());
@@ -56,7 +55,7 @@ impl NetworkFeature for Policies {
         })
     }
 
-    fn set_up<'a>(&'a self, record: &'a NetworkRecord) -> FeatureResult<'a> {
+    fn set_up<'a>(&'a self, record: &'a NetworkRecord) -> StepResult<'a> {
         Box::pin(async move {
             let record = self.newest(record).await?;
             if !NetworkPolicy::of(&record).is_active() {
@@ -64,7 +63,7 @@ impl NetworkFeature for Policies {
             }
             if let Some(enforcer) = self.enforcer(record.id) {
                 enforcer.set_record(record.clone()).await;
-            } else if let Some(dataplane) = self.context.dataplane() {
+            } else if let Some(dataplane) = self.dataplane.get() {
                 self.start(&record, dataplane).await?;
             }
             let network = record.id;
@@ -80,7 +79,7 @@ impl NetworkFeature for Policies {
         network: NetworkId,
         driver: &'a Name,
         options: &'a Options,
-    ) -> FeatureResult<'a> {
+    ) -> StepResult<'a> {
         Box::pin(async move {
             let requested = NetworkPolicy::read(driver, options);
             let stored = self.store.access(Store::policies).await?.remove(&network);
@@ -122,7 +121,7 @@ impl NetworkFeature for Policies {
         properties::record(endpoint, POLICY).is_some_and(|policy| policy.is_pending)
     }
 
-    fn admit<'a>(&'a self, endpoint: &'a EndpointRecord) -> FeatureResult<'a> {
+    fn admit<'a>(&'a self, endpoint: &'a EndpointRecord) -> StepResult<'a> {
         Box::pin(async move {
             self.uplinks.admit(endpoint).await?;
             match self.enforcer(endpoint.network) {
@@ -132,7 +131,7 @@ impl NetworkFeature for Policies {
         })
     }
 
-    fn remove(&self, network: NetworkId) -> FeatureResult<'_> {
+    fn remove(&self, network: NetworkId) -> StepResult<'_> {
         Box::pin(async move {
             let mut running = None;
             self.running
@@ -148,7 +147,7 @@ impl NetworkFeature for Policies {
                 running.task.shutdown().await;
             }
             let cleared = async {
-                if let Some(dataplane) = self.context.dataplane()
+                if let Some(dataplane) = self.dataplane.get()
                     && let Some(mut kernel) = rules::open(&**dataplane, network).await?
                 {
                     kernel.clear().await?;
@@ -174,14 +173,14 @@ impl NetworkFeature for Policies {
             .then_some("it is down, and its containers may still run with the former policy")
     }
 
-    fn stored_networks(&self) -> FeatureResult<'_, Vec<NetworkId>> {
+    fn stored_networks(&self) -> StepResult<'_, Vec<NetworkId>> {
         Box::pin(
             self.store
                 .access(|store| Ok(store.policies()?.into_keys().collect())),
         )
     }
 
-    fn after_restore<'a>(&'a self, network: &'a mut NetworkRecord) -> FeatureResult<'a> {
+    fn after_restore<'a>(&'a self, network: &'a mut NetworkRecord) -> StepResult<'a> {
         Box::pin(async move {
             *network = self.newest(network).await?;
             Ok(())

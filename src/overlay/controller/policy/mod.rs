@@ -15,6 +15,7 @@ mod uplinks;
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::{sync::watch, task::JoinSet};
+use weft_cluster::{Context, ControllerError, Dependencies, context::local_store::LocalStore};
 use weft_core::{
     model::{NetworkId, NetworkRecord},
     tables::{CAPABILITIES, CONTAINER_LABELS, SERVICES},
@@ -33,11 +34,12 @@ use self::{
     rules::{COMPARE_EVERY, PolicyRules},
     uplinks::UplinkGuard,
 };
-use crate::{Context, ControllerError, Dependencies, context::local_store::LocalStore};
+use crate::dataplane::DataplaneSlot;
 
 /// Applies and lists the policies of networks.
 pub struct Policies {
     context: Context,
+    dataplane: DataplaneSlot,
     /// With stale entries.
     handle: Handle,
     store: LocalStore,
@@ -55,7 +57,11 @@ struct RunningPolicy {
 }
 
 impl Policies {
-    pub(crate) fn new(parts: &Dependencies, context: &Context) -> Arc<Self> {
+    pub(crate) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        dataplane: &DataplaneSlot,
+    ) -> Arc<Self> {
         let store = LocalStore::new(&parts.store);
         let uplinks = UplinkGuard::new(store.clone());
         let bypasses = context
@@ -63,6 +69,7 @@ impl Policies {
             .register(PolicyBypasses::new(store.clone(), uplinks.clone()));
         context.faults().register(Self {
             context: context.clone(),
+            dataplane: dataplane.clone(),
             handle: parts.handle.in_scope(EntryScope::WithStale),
             store,
             running: watch::Sender::default(),
@@ -194,8 +201,8 @@ impl Policies {
         mode: PolicyMode,
     ) -> Result<(), ControllerError> {
         if self
-            .context
-            .dataplane()
+            .dataplane
+            .get()
             .is_some_and(|dataplane| dataplane.has_links())
         {
             Box::pin(self.uplinks.set_mode(network, mode)).await?;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use weft_cluster::ControllerError;
 use weft_core::{model::Name, tables::CAPABILITIES};
 use weft_driver::{DriverError, Options};
 use weft_rules::policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY};
 
 use super::Policies;
-use crate::ControllerError;
 
 /// Time in which the capabilities of a member that has just started arrive.
 const CAPABILITIES_WITHIN: Duration = Duration::from_secs(3);

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
+use weft_cluster::{ControllerError, ServiceError, context::local_store::LocalStore};
 use weft_core::model::{CapabilitiesRecord, EndpointId, NetworkId, NetworkRecord, NodeId};
 use weft_dataplane::{Dataplane, KernelPolicy, PolicyLayout, defects};
 use weft_rules::policy::{
@@ -12,11 +13,7 @@ use weft_store::Store;
 use weft_transport::{RowEvent, WatcherEvent, clock};
 
 use super::{connections, options::applies_policy};
-use crate::{
-    ControllerError, ServiceError,
-    context::local_store::LocalStore,
-    feature::{entries::EntryKnowledge, reconciler::FeatureRules},
-};
+use crate::reconciler::{FeatureRules, entries::EntryKnowledge};
 
 /// Interval of complete comparisons.
 pub(super) const COMPARE_EVERY: Duration = Duration::from_secs(60);

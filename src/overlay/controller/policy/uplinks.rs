@@ -12,13 +12,13 @@ use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep_until},
 };
+use weft_cluster::{ControllerError, ServiceError, context::local_store::LocalStore};
 use weft_core::model::{EndpointId, EndpointRecord, NetworkId};
 use weft_dataplane::{OpenSandbox, PortChanges, SandboxInterface, SandboxInterfaces, UplinkFilter};
 use weft_rules::policy::{NetworkPolicy, PolicyMode};
 use weft_store::{Store, StoredSandbox};
 
 use super::rules::COMPARE_EVERY;
-use crate::{ControllerError, ServiceError, context::local_store::LocalStore};
 
 /// First and maximum interval at which a sandbox is read.
 const READ_FIRST: Duration = Duration::from_millis(10);

@@ -1,4 +1,4 @@
-//! The entries of one network, as the input of a [reconciler](super::reconciler).
+//! The entries of one network, as the input of a [reconciler](super).
 
 use std::time::Duration;
 

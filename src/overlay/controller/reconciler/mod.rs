@@ -10,6 +10,10 @@
 //!
 //! **Invariant:** the rules of the previous run stay untouched until the feature [knows enough](FeatureRules::NEEDS).
 
+pub(crate) mod entries;
+#[cfg(test)]
+mod tests;
+
 use std::{io, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture};
@@ -17,12 +21,12 @@ use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     time::sleep,
 };
+use weft_cluster::ServiceError;
 use weft_dataplane::NamespaceFeature;
 use weft_rules::overlay::{ComparedItem, StateItemKind};
 use weft_transport::WatcherEvent;
 
-use super::entries::{EntryKnowledge, NetworkEntries};
-use crate::ServiceError;
+use self::entries::{EntryKnowledge, NetworkEntries};
 
 /// First and maximum delay before a retry.
 const RETRY_FIRST: Duration = Duration::from_millis(20);

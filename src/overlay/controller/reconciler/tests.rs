@@ -8,14 +8,14 @@ use tokio::{
     task::JoinSet,
     time::sleep,
 };
+use weft_cluster::{ServiceError, context::tasks::TaskMonitor};
 use weft_dataplane::NamespaceFeature;
 use weft_transport::WatcherEvent;
 
 use super::{
+    FeatureRules, Reconciler,
     entries::EntryKnowledge::{self, Partial, Synced},
-    reconciler::{FeatureRules, Reconciler},
 };
-use crate::{ServiceError, context::tasks::TaskMonitor};
 
 const MOMENT: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);

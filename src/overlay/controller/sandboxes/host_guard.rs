@@ -5,10 +5,9 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
+use weft_cluster::ServiceError;
 use weft_dataplane::{HostLink, HostRules, OpenSandbox};
 use weft_driver::{Joined, SandboxPlace};
-
-use crate::ServiceError;
 
 /// The rules of this host. All clones share them.
 #[derive(Clone, Default)]

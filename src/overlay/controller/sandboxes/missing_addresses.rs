@@ -6,11 +6,10 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use weft_cluster::EntryPublisher;
 use weft_core::model::EndpointRecord;
 use weft_dataplane::OpenSandbox;
 use weft_transport::Backoff;
-
-use crate::EntryPublisher;
 
 /// First and longest pause between checks. A runtime applies its settings just after it has added the addresses.
 const CHECKS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));

@@ -2,29 +2,33 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 use tokio::time::sleep;
-use weft_core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord};
+use weft_cluster::{
+    ControllerError, EndpointView,
+    context::{OVERLAY, local_store::LocalStore},
+};
+use weft_core::model::{EndpointRecord, NetworkId, NetworkRecord};
 use weft_dataplane::{Dataplane, DataplaneError, DnsServers, OpenSandbox, SandboxAttachment};
 use weft_driver::{Driver, DriverError, Joined, SandboxPlace};
 use weft_rules::services::hosts::is_host;
 use weft_transport::Stopped;
 
-use super::sandboxes::{is_sandbox_gone, remember_sandbox};
-use crate::{
-    ControllerError, EndpointView, Endpoints,
-    context::{OVERLAY, local_store::LocalStore},
+use super::{
+    Sandboxes,
+    stored::{is_sandbox_gone, remember_sandbox},
 };
 
 /// Time in which a runtime that removes the path of a sandbox also removes its endpoints.
 const LEFT_WITHIN: Duration = Duration::from_secs(1);
 
-impl Endpoints {
+impl Sandboxes {
     /// Restores the state, the MAC address, the addresses and the routes of the interface of an endpoint of this node.
     pub(crate) async fn repair(
-        &self,
+        self: &Arc<Self>,
         network: &str,
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
@@ -41,10 +45,10 @@ impl Endpoints {
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
         let lock = self.locks.lock(network.id).await;
-        let stored = self.own_endpoint(&network, endpoint).await?;
+        let stored = self.endpoints.own_endpoint(&network, endpoint).await?;
         let dataplane = self
-            .context
-            .dataplane()
+            .dataplane
+            .get()
             .ok_or(DriverError::Sandbox(DataplaneError::NoLinks))?;
         let mut placed = dataplane.remembered(network.id).into_iter();
         let placed =
@@ -75,14 +79,14 @@ impl Endpoints {
             .await;
         done.map_err(DriverError::from)?;
         drop(lock);
-        self.publisher.check_addresses(&stored.record, placed.path);
+        self.check_addresses(&stored.record, placed.path);
         // The routes for the replies of published ports end with a link that is down.
         self.features.compare(network.id).await?;
         Ok(self.context.view(&stored, None))
     }
 
     /// Gives a sandbox that has lost its path another one while a process runs in it, so that it keeps its names.
-    pub(crate) async fn follow_lost_paths(self) -> Result<(), Stopped> {
+    pub(crate) async fn follow_lost_paths(self: Arc<Self>) -> Result<(), Stopped> {
         loop {
             let lost = self.sandbox_dns.lost_paths().await;
             sleep(LEFT_WITHIN).await;
@@ -95,7 +99,7 @@ impl Endpoints {
     }
 
     async fn serve_moved_sandboxes(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let Some(dataplane) = self.context.dataplane() else {
+        let Some(dataplane) = self.dataplane.get() else {
             return Ok(());
         };
         let _lock = self.locks.lock(network).await;
@@ -103,16 +107,6 @@ impl Endpoints {
             self.serve_sandbox(&record, &path, DnsServers::Any).await;
         }
         Ok(())
-    }
-
-    /// Returns the stored path of an endpoint's network namespace. A TAP device has none.
-    pub(super) async fn sandbox_path(
-        &self,
-        id: EndpointId,
-    ) -> Result<Option<PathBuf>, ControllerError> {
-        let stored = self.store.access(move |store| store.sandbox(id)).await?;
-        let path = stored.map(|stored| PathBuf::from(stored.path));
-        Ok(path.filter(|path| path.is_absolute()))
     }
 
     /// Moves the interface of a restored endpoint into its sandbox if that has none: the runtime directory was removed, with the
@@ -124,7 +118,7 @@ impl Endpoints {
         mut joined: Joined,
     ) -> Result<(), ControllerError> {
         let id = record.id;
-        let path = self.sandbox_path(id).await?;
+        let path = self.endpoints.sandbox_path(id).await?;
         let path = path.filter(|_| !is_host(self.context.node(), id));
         let Some((path, sandbox)) =
             path.and_then(|path| Some((path.clone(), OpenSandbox::at(&path).ok()??)))

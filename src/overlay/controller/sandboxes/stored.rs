@@ -1,106 +1,75 @@
-//! The sandboxes of endpoints: their paths are stored, and they get a DNS server.
+//! The stored paths of sandboxes.
 //!
 //! A sandbox may disappear while this daemon is stopped: the host was rebooted, or the container ended.
 //! Its endpoint stays on disk, with its address, until its engine or CNI runtime removes it, or it is
-//! [abandoned](super::abandoned). It is not published again: clients
+//! abandoned. It is not published again: clients
 //! of a name that resolves to a stopped container would run into a timeout.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::Path,
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, path::Path};
 
-use tokio::time::timeout;
-use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::{
-    model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
-    netdb::SyncState,
+use weft_cluster::{
+    ControllerError, context::local_store::LocalStore, endpoints::publish::created,
 };
+use weft_core::model::{EndpointId, EndpointRecord, NetworkId};
 use weft_dataplane::{Dataplane, DnsServers};
 use weft_dns::SandboxedPlace;
 use weft_rules::overlay::LinkId;
 use weft_store::{StoredEndpoint, StoredSandbox};
-use weft_transport::{Backoff, RetryLog};
 
-use crate::{
-    ControllerError, Endpoints, context::local_store::LocalStore, endpoints::publish::created,
-};
+use super::Sandboxes;
 
 /// Changes with every boot of the host.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Maximum time that a new container waits for the first synchronisation of its network.
-const SYNCED_WITHIN: Duration = Duration::from_secs(2);
-
-/// First and maximum delay before a leave is repeated.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-
-/// The endpoints that must leave because their sandbox is gone. All clones share them.
-#[derive(Clone, Default)]
-pub(super) struct LostSandboxes(Arc<Mutex<BTreeSet<EndpointId>>>);
-
-impl LostSandboxes {
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<EndpointId>> {
-        // Each change is a single insert or remove.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Endpoints {
-    /// Disconnects an endpoint after its sandbox was deleted, unless it enters another one first. Retries until that succeeds.
-    pub(crate) async fn leave_lost_sandbox(&self, network: &NetworkRecord, endpoint: EndpointId) {
-        self.lost.lock().insert(endpoint);
-        let (mut backoff, log) = (Backoff::new(RETRY), RetryLog::default());
-        loop {
-            let (this, record) = (self.clone(), network.clone());
-            let left = self.context.run_to_completion(async move {
-                let lock = this.locks.lock(record.id).await;
-                if this.lost.lock().contains(&endpoint) {
-                    this.leave_locked(&record, &endpoint.to_string()).await?;
-                }
-                drop(lock);
-                this.remove_if_abandoned(&record, endpoint).await
-            });
-            match left.await {
-                Ok(()) | Err(ControllerError::NoSuchEndpoint { .. } | ControllerError::Stopped) => {
-                    break;
-                }
-                Err(error) if log.is_new(&error) => {
-                    tracing::warn!(network = %network.name, %endpoint, %error, "cannot disconnect an endpoint without sandbox, retrying");
-                }
-                Err(_same) => {}
+impl Sandboxes {
+    /// Marks the stored endpoints without a sandbox as not joined. A sandbox without a path still exists if `dataplane` has its link.
+    /// It takes no locks, so it must end before the controller runs.
+    pub async fn check(&self, dataplane: Option<&dyn Dataplane>) -> Result<(), ControllerError> {
+        let store = &self.store;
+        if let Some(dataplane) = dataplane {
+            let endpoints = store.access(|store| store.endpoints()).await?;
+            for network in
+                BTreeSet::from_iter(endpoints.iter().map(|endpoint| endpoint.record.network))
+            {
+                super::repair::find_sandboxes(store, dataplane, network).await?;
             }
-            backoff.wait().await;
         }
-        self.lost.lock().remove(&endpoint);
+        let mut gone = store
+            .access(|store| {
+                let sandboxes = store.sandboxes()?;
+                let host_boot = host_boot();
+                let mut endpoints = store.endpoints()?;
+                endpoints.retain(|endpoint| {
+                    let sandbox = sandboxes.get(&endpoint.record.id);
+                    endpoint.joined && sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot))
+                });
+                Ok(endpoints)
+            })
+            .await?;
+        if let Some(dataplane) = dataplane {
+            let networks: BTreeSet<_> = gone
+                .iter()
+                .map(|endpoint| endpoint.record.network)
+                .collect();
+            for network in networks {
+                let placed = still_placed(dataplane, network).await;
+                gone.retain(|endpoint| !placed.contains(&endpoint.record.id));
+            }
+        }
+        store
+            .access(move |store| {
+                for endpoint in gone.into_iter().map(created) {
+                    store.put_endpoint(&endpoint)?;
+                    let name = &endpoint.record.name;
+                    tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
+                }
+                Ok(())
+            })
+            .await
     }
 
-    /// Waits until this node has received the entries of a network, which the first query of a container needs.
-    pub(super) async fn until_names_known(&self, network: NetworkId) {
-        let mut states = self.handle.synced();
-        let synced = states.wait_for(|states| states.get(&network) != Some(&SyncState::Syncing));
-        // Containers also start on a host that is alone.
-        let _ = timeout(SYNCED_WITHIN, synced).await;
-    }
-
-    /// Answers DNS queries in the sandbox of a joined endpoint, and follows its addresses.
-    pub(super) async fn serve_sandbox(
-        &self,
-        record: &EndpointRecord,
-        path: &Path,
-        servers: DnsServers,
-    ) {
-        self.lost.lock().remove(&record.id);
-        self.publisher.check_addresses(record, path.to_owned());
-        self.sandbox_dns.enter(place(record, path, servers)).await;
-    }
-
-    /// The same for the endpoints of an earlier run. It takes no locks, so it must end before the controller receives requests.
-    #[doc(hidden)]
-    pub async fn restore_sandboxes(&self) -> Result<(), ControllerError> {
+    /// Serves the sandboxes of an earlier run. It takes no locks, so it must end before the controller receives requests.
+    pub async fn restore(&self) -> Result<(), ControllerError> {
         let stored = self.store.access(|store| {
             Ok((
                 store.endpoints()?,
@@ -123,14 +92,14 @@ impl Endpoints {
                     true => DnsServers::Engine,
                     false => DnsServers::Any,
                 };
-            self.publisher.check_addresses(record, path.to_owned());
+            self.check_addresses(record, path.to_owned());
             self.sandbox_dns.restore(place(record, path, servers));
         }
         Ok(())
     }
 }
 
-fn place(record: &EndpointRecord, path: &Path, servers: DnsServers) -> SandboxedPlace {
+pub(super) fn place(record: &EndpointRecord, path: &Path, servers: DnsServers) -> SandboxedPlace {
     SandboxedPlace {
         endpoint: record.id,
         network: record.network,
@@ -154,52 +123,6 @@ pub(super) async fn remember_sandbox(
         .await
 }
 
-/// Marks the stored endpoints without a sandbox as not joined. A sandbox without a path still exists if `dataplane` has its link.
-pub(crate) async fn check_sandboxes(
-    store: &LocalStore,
-    dataplane: Option<&dyn Dataplane>,
-) -> Result<(), ControllerError> {
-    if let Some(dataplane) = dataplane {
-        let endpoints = store.access(|store| store.endpoints()).await?;
-        for network in BTreeSet::from_iter(endpoints.iter().map(|endpoint| endpoint.record.network))
-        {
-            super::repair::find_sandboxes(store, dataplane, network).await?;
-        }
-    }
-    let mut gone = store
-        .access(|store| {
-            let sandboxes = store.sandboxes()?;
-            let host_boot = host_boot();
-            let mut endpoints = store.endpoints()?;
-            endpoints.retain(|endpoint| {
-                let sandbox = sandboxes.get(&endpoint.record.id);
-                endpoint.joined && sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot))
-            });
-            Ok(endpoints)
-        })
-        .await?;
-    if let Some(dataplane) = dataplane {
-        let networks: BTreeSet<_> = gone
-            .iter()
-            .map(|endpoint| endpoint.record.network)
-            .collect();
-        for network in networks {
-            let placed = still_placed(dataplane, network).await;
-            gone.retain(|endpoint| !placed.contains(&endpoint.record.id));
-        }
-    }
-    store
-        .access(move |store| {
-            for endpoint in gone.into_iter().map(created) {
-                store.put_endpoint(&endpoint)?;
-                let name = &endpoint.record.name;
-                tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
-            }
-            Ok(())
-        })
-        .await
-}
-
 /// Returns the endpoints that Weft has moved into a sandbox, and that still have their link. The kernel deletes it with the sandbox.
 /// An engine moves the link back to the host first, so its links prove no sandbox.
 async fn still_placed(dataplane: &dyn Dataplane, network: NetworkId) -> BTreeSet<EndpointId> {
@@ -219,7 +142,7 @@ async fn still_placed(dataplane: &dyn Dataplane, network: NetworkId) -> BTreeSet
 }
 
 /// Returns whether the sandbox of an endpoint from an earlier run of this daemon does not exist.
-pub(super) async fn is_without_sandbox(
+pub(crate) async fn is_without_sandbox(
     store: &LocalStore,
     endpoint: &StoredEndpoint,
 ) -> Result<bool, ControllerError> {
@@ -233,7 +156,7 @@ pub(super) async fn is_without_sandbox(
 }
 
 /// Returns whether a sandbox does not exist in this boot of the host.
-pub(super) fn is_sandbox_gone(sandbox: &StoredSandbox) -> bool {
+pub(crate) fn is_sandbox_gone(sandbox: &StoredSandbox) -> bool {
     is_gone(sandbox, &host_boot())
 }
 

@@ -4,47 +4,37 @@ use std::{io, path::Path};
 
 use nix::net::if_::if_nametoindex;
 use tun_rs::{DeviceBuilder, Layer};
+use weft_cluster::{ControllerError, EndpointView};
 use weft_core::model::{EndpointId, EndpointRecord, NetworkRecord};
 use weft_dataplane::{DataplaneError, Kernel};
 use weft_driver::{DriverError, Joined};
 
-use crate::{ControllerError, EndpointView, Endpoints, endpoints::sandboxes::remember_sandbox};
+use super::Sandboxes;
+use crate::sandboxes::stored::remember_sandbox;
 
 /// The stored sandbox of such an endpoint is `tap:NAME`. Like a namespace, it counts as removed after a reboot.
 const PREFIX: &str = "tap:";
 
-impl Endpoints {
-    /// As [`Self::join`], and connects the endpoint to a TAP device, which is created unless it exists.
-    ///
-    /// On failure, restores the previous state of the endpoint.
-    pub async fn join_tap(
-        &self,
-        network: &str,
-        endpoint: &str,
-        tap: String,
-    ) -> Result<EndpointView, ControllerError> {
-        let network = self.context.ready_network(network).await?;
-        let (this, endpoint) = (self.clone(), endpoint.to_owned());
-        self.context
-            .run_to_completion(async move { this.join_tap_now(&network, &endpoint, tap).await })
-            .await
-    }
-
-    async fn join_tap_now(
+impl Sandboxes {
+    /// Joins an endpoint, and connects it to a TAP device, which is created unless it exists. On failure, restores its previous state.
+    pub(crate) async fn join_tap(
         &self,
         network: &NetworkRecord,
         endpoint: &str,
         tap: String,
     ) -> Result<EndpointView, ControllerError> {
         let _lock = self.locks.lock(network.id).await;
-        let before = self.own_endpoint(network, endpoint).await?;
-        let driver = self.driver(network).await?;
+        let before = self.endpoints.own_endpoint(network, endpoint).await?;
+        let driver = self.endpoints.driver(network).await?;
         let id = before.record.id;
         // A joined endpoint keeps its sandbox if the device cannot be connected.
         if !before.joined {
             self.remember_tap(id, &tap).await?;
         }
-        let (now, joined) = self.join_on_driver(&*driver, before.clone()).await?;
+        let (now, joined) = self
+            .endpoints
+            .join_on_driver(&*driver, before.clone())
+            .await?;
         if let Err(error) = connect(&tap, &now.record, &joined).await {
             if !before.joined {
                 self.publisher.unpublish(now).await?;
@@ -73,7 +63,7 @@ impl Endpoints {
     }
 
     /// Disconnects the TAP device of an endpoint, if it has one.
-    pub(super) async fn release_tap(&self, id: EndpointId) -> Result<(), ControllerError> {
+    pub(crate) async fn release_tap(&self, id: EndpointId) -> Result<(), ControllerError> {
         if let Some(tap) = self.tap_of(id).await? {
             Kernel::disconnect_tap(&tap, id)
                 .await

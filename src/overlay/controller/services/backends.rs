@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use weft_agent::readiness::not_synced;
+use weft_cluster::ControllerError;
 use weft_core::{
     model::{Name, NetworkRecord, NodeId, ServiceRecord},
     tables::SERVICES,
@@ -11,7 +12,6 @@ use weft_core::{
 use weft_rules::services::{Backend, reservations::is_reservation};
 
 use super::{Service, ServiceBackend, Services, node_name};
-use crate::ControllerError;
 
 /// How long a request waits for the balancer. At a start, that waits up to 5 s for the services, and then 5 s for the endpoints.
 const KNOWN_WITHIN: Duration = Duration::from_secs(12);

@@ -4,6 +4,10 @@
 //! own checks ─► each live node checks the ports ─► Raft ─► each live node applies it ─► after a failure: the previous state
 //! ```
 
+use weft_cluster::{
+    ControllerError, ServiceError,
+    calls::requests::{EffectQuery, PortQuery},
+};
 use weft_core::{
     allocator::ServiceChange,
     model::{Name, NetworkRecord, ServiceRecord, ServiceSpec},
@@ -17,10 +21,6 @@ use weft_rules::services::{
 };
 
 use super::{ServiceKey, Services};
-use crate::{
-    ControllerError, ServiceError,
-    cluster::requests::{EffectQuery, PortQuery},
-};
 
 /// Why a service does not have the requested properties.
 pub(super) enum DefineError {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_cluster::ControllerError;
 use weft_core::{
     model::{ContainerLabels, EndpointId},
     tables::{CONTAINER_LABELS, ENDPOINTS, READINESS, Row},
@@ -9,7 +10,6 @@ use weft_core::{
 use weft_rules::services::{choice::BackendDistance, discovery::LabelledEndpoint, labels};
 
 use super::{Services, node_name};
-use crate::ControllerError;
 
 impl Services {
     /// Lists the containers with labels in one network, or in all. Includes those of a host without its daemon.

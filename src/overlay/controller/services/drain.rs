@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use weft_cluster::{ControllerError, ServiceError, UpdateEndpoint};
 use weft_core::model::EndpointRecord;
 use weft_dataplane::{Inspector, OpenSandbox};
 use weft_rules::services::BalancerEntry;
 
 use super::{DrainedEndpoint, Services, unsupported};
-use crate::{ControllerError, ServiceError, UpdateEndpoint};
 
 /// Interval at which the connections are counted. The first one lets other nodes change their maps.
 const COUNT_EVERY: Duration = Duration::from_millis(150);

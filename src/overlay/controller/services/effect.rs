@@ -4,19 +4,19 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
+use weft_cluster::{
+    ControllerError, ServiceError,
+    calls::{
+        AskError, RequestLoad,
+        requests::{EffectQuery, MemberRequest, PortAnswer, PortQuery},
+    },
+};
 use weft_core::model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord};
 use weft_raft::ProposeError;
 use weft_rules::services::{hosts::HOSTS_OPTION, reservations::is_reservation};
 use weft_transport::MemberView;
 
-use super::{Services, hosts::HostReport, published::guard::PortAnswer};
-use crate::{
-    ControllerError, ServiceError,
-    cluster::{
-        AskError, RequestLoad,
-        requests::{EffectQuery, MemberRequest, PortQuery},
-    },
-};
+use super::{Services, hosts::HostReport};
 
 /// Time limit for a node to apply a change, and for its answer.
 const APPLY_WITHIN: Duration = Duration::from_secs(15);

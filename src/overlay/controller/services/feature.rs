@@ -1,13 +1,14 @@
 //! The part of services and hosts in the operations on networks.
 
 use futures_util::{FutureExt, future::BoxFuture};
-use weft_core::{
-    model::{Labels, Name, NetworkId, NetworkRecord, Port, PortProtocol},
-    tables::SERVICES,
+use weft_cluster::{
+    ControllerError, UpdateNetwork, context::OVERLAY, extension::StepResult,
+    feature::NetworkFeature,
 };
+use weft_core::model::{Labels, Name, NetworkId, NetworkRecord};
 use weft_driver::{DriverError, Options};
 use weft_rules::{
-    overlay::{ComparedItem, TunnelSettings},
+    overlay::ComparedItem,
     services::{
         hosts::{self, HOSTS_OPTION},
         labels::LABELS_OPTION,
@@ -15,21 +16,13 @@ use weft_rules::{
 };
 
 use super::Services;
-use crate::{
-    ControllerError, ServiceError, UpdateNetwork,
-    context::OVERLAY,
-    feature::{FeatureResult, NetworkFeature},
-};
 
 /// The version of actions of the first release with the options of hosts and labels. Older nodes would ignore them.
 const HOSTS_SINCE: u8 = 8;
 
 impl NetworkFeature for Services {
-    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> FeatureResult<'a> {
-        Box::pin(async {
-            self.check_tunnel_port(options).await?;
-            self.check_host_options(driver, options).await
-        })
+    fn check<'a>(&'a self, driver: &'a Name, options: &'a Options) -> StepResult<'a> {
+        Box::pin(self.check_host_options(driver, options))
     }
 
     fn revise<'a>(
@@ -37,7 +30,7 @@ impl NetworkFeature for Services {
         _: &'a UpdateNetwork,
         before: &'a NetworkRecord,
         after: &'a mut NetworkRecord,
-    ) -> FeatureResult<'a> {
+    ) -> StepResult<'a> {
         Box::pin(async move {
             if after == before {
                 return Ok(());
@@ -52,29 +45,6 @@ impl NetworkFeature for Services {
 }
 
 impl Services {
-    /// Rejects a VXLAN port that a service publishes.
-    async fn check_tunnel_port(&self, options: &Options) -> Result<(), ControllerError> {
-        let option = options.get(TunnelSettings::PORT_OPTION);
-        let Some(number) = option.and_then(|port| TunnelSettings::read_port(port)) else {
-            return Ok(());
-        };
-        let protocol = PortProtocol::Udp;
-        let port = Port { protocol, number };
-        for row in self.handle.rows(SERVICES).await? {
-            if row
-                .record
-                .spec
-                .publish
-                .iter()
-                .any(|mapping| mapping.port == port)
-            {
-                let by = format!("service {}", row.record.name);
-                return Err(ServiceError::PortInUse { port, by }.into());
-            }
-        }
-        Ok(())
-    }
-
     /// Checks the options for hosts and labels.
     async fn check_host_options(
         &self,

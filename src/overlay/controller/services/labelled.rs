@@ -1,5 +1,5 @@
 //! Services that the labels of containers define. The node of such a container creates the service, and the leader replaces it by a
-//! reservation.
+//! reservation. If the leader has no container network, the live node with the lowest id does that.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,6 +7,7 @@ use std::{
 };
 
 use tokio::time::{Instant, sleep_until};
+use weft_cluster::{ControllerError, ServiceError, endpoints::properties, lacks_containers};
 use weft_core::{
     model::{ContainerLabels, EndpointId, Name, NetworkId, ServiceRecord, ServiceSpec},
     netdb::SyncState,
@@ -30,7 +31,7 @@ use super::{
     published::guard::PortRefusal,
     reservations::{EXPIRE_EVERY, Reservations},
 };
-use crate::{ControllerError, ServiceError, endpoints::properties, feature::entries::until_synced};
+use crate::reconciler::entries::until_synced;
 
 /// Delay before a failed step is repeated.
 const RETRY: Duration = Duration::from_secs(2);
@@ -89,7 +90,7 @@ impl Services {
                 }
                 () = sleep_until(next_expiry), if !state.reservations.is_empty() => {
                     next_expiry = Instant::now() + EXPIRE_EVERY;
-                    if self.is_leader() && let Err(error) = self.expire_reservations(&state.reservations).await {
+                    if self.removes_services().await.unwrap_or(false) && let Err(error) = self.expire_reservations(&state.reservations).await {
                         tracing::warn!(%error, "cannot release the address of a former service, retrying");
                     }
                 }
@@ -199,9 +200,9 @@ impl Services {
                 let is_synced =
                     self.handle.synced().borrow().get(&key.0) == Some(&SyncState::Synced);
                 if let Some(was) = existing
-                    && self.is_leader()
                     && is_synced
                     && unused_since.elapsed() >= KEPT_FOR
+                    && self.removes_services().await?
                 {
                     self.reserve(&mut state.reservations, key, was).await?;
                 }
@@ -210,8 +211,16 @@ impl Services {
         Ok(())
     }
 
-    fn is_leader(&self) -> bool {
-        self.raft.leader() == Some(self.context.node())
+    /// Returns whether this is the one node that removes unused services.
+    async fn removes_services(&self) -> Result<bool, ControllerError> {
+        let Some(leader) = self.raft.leader() else {
+            return Ok(false);
+        };
+        let mut live = self.context.node_capabilities().await?;
+        let is_unable = live.get(&leader).is_some_and(|has| lacks_containers(has));
+        live.retain(|_, has| !lacks_containers(has));
+        let chosen = live.keys().next().filter(|_| is_unable);
+        Ok(*chosen.unwrap_or(&leader) == self.context.node())
     }
 
     /// Returns the name of a container, with that of its node unless it is this one.

@@ -41,22 +41,24 @@ use weft_rules::{
 };
 use weft_transport::Handle;
 
-pub(crate) use self::published::guard::PortAnswer;
+use crate::dataplane::DataplaneSlot;
+
+use weft_cluster::{
+    AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
+    ServiceError,
+    calls::{ClusterClient, requests::EffectQuery},
+    context::{
+        OVERLAY, faults::FaultReporter, local_store::LocalStore, lookups::address_requests, propose,
+    },
+    ipam::NetworkIpam,
+};
+
 use self::{
     balancers::{Balancers, reply_routes::RoutedSandboxes},
     define::change_of,
     hosts::Hosts,
 };
-use super::{
-    AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
-    ServiceError,
-    cluster::{ClusterClient, requests::EffectQuery},
-    context::{
-        OVERLAY, faults::FaultReporter, host_guard::HostGuard, local_store::LocalStore,
-        lookups::address_requests, propose,
-    },
-    ipam::NetworkIpam,
-};
+use crate::sandboxes::host_guard::HostGuard;
 
 pub use self::labelled::BEFORE_LABEL_ERROR;
 pub use self::published::port_users;
@@ -98,7 +100,7 @@ struct KernelAccess {
     /// With stale entries.
     handle: Handle,
     routes: watch::Receiver<InstalledRoutes>,
-    context: Context,
+    dataplane: DataplaneSlot,
     /// Not set on a node without a data plane.
     dns_ttl: Arc<OnceLock<Duration>>,
 }
@@ -118,7 +120,7 @@ impl KernelAccess {
     }
 
     fn dataplane(&self) -> Option<&dyn Dataplane> {
-        self.context.dataplane().map(Arc::as_ref)
+        self.dataplane.get().map(Arc::as_ref)
     }
 
     /// Adds the sandboxes in which an earlier run may have left routes.
@@ -142,13 +144,14 @@ impl Services {
         addresses: &AddressLeases,
         endpoints: &Endpoints,
         guard: &HostGuard,
+        dataplane: &DataplaneSlot,
         routes: watch::Receiver<InstalledRoutes>,
     ) -> Self {
         let store = LocalStore::new(&parts.store);
         let kernel = KernelAccess {
             handle: parts.handle.in_scope(EntryScope::WithStale),
             routes,
-            context: context.clone(),
+            dataplane: dataplane.clone(),
             dns_ttl: Arc::default(),
         };
         let balancers = context
@@ -176,7 +179,7 @@ impl Services {
     /// Lets this node program the kernel. Must be called before the controller runs.
     #[doc(hidden)]
     pub fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
-        self.context.set_dataplane(dataplane);
+        self.kernel.dataplane.set(dataplane);
         self.kernel.dns_ttl.get_or_init(|| dns_ttl);
     }
 

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use tokio::time::Instant;
+use weft_cluster::ControllerError;
 use weft_core::{
     model::{Name, NetworkRecord, ServiceRecord, ServiceSpec},
     tables::SERVICES,
@@ -13,7 +14,6 @@ use weft_rules::services::{
 };
 
 use super::{ServiceKey, Services, define::change_of};
-use crate::ControllerError;
 
 /// Interval at which the leader looks for expired reservations.
 pub(super) const EXPIRE_EVERY: Duration = Duration::from_secs(600);

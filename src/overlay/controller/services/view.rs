@@ -4,9 +4,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::Applied;
 use weft_core::model::{EndpointId, Name, Port, PortMapping, ServiceSpec};
-
-use crate::Applied;
 
 /// `POST /v1/networks/{network}/services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tempfile::{TempDir, tempdir};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weft_cluster::{EndpointState, Setup};
 use weft_core::{
     model::{NetworkId, NetworkRecord, NodeId, TableEntry, TableName, Value},
     netdb::{PutMode, SyncState},
@@ -13,7 +14,7 @@ use weft_core::{
 use weft_transport::{Watcher, WatcherEvent};
 
 use super::cluster::{Node, Spy, TestCluster, key, name};
-use crate::{EndpointState, Setup, endpoints::engine::APPLIED_WITHIN};
+use crate::engines::endpoints::APPLIED_WITHIN;
 
 /// Time limit for events that must happen.
 const LONG: Duration = Duration::from_secs(10);
@@ -45,7 +46,7 @@ async fn confirmed_leave_is_visible_on_all_nodes() {
 async fn deferred_entries_are_sent_later_even_if_no_write_follows() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (a, b, network) = start_pair(&disks, &Spy::new().0).await;
-    let handle = &a.controller.parts.handle;
+    let handle = &a.controller.cluster.parts.handle;
     let sent = async || handle.status().await.unwrap().stats.datagrams_sent;
     let mut deferred = 0;
 
@@ -124,13 +125,13 @@ async fn barrier_fails_while_a_removal_is_pending() {
     let (a, b, network) = start_pair(&disks, &Spy::new().0).await;
     let t = TableName::new("t").unwrap();
     let entry = (t.clone(), key("k"), Value::new(&b"v"[..]).unwrap());
-    let handle = &a.controller.parts.handle;
+    let handle = &a.controller.cluster.parts.handle;
     handle
         .put(network.id, entry, PutMode::Create)
         .await
         .unwrap();
     a.controller.context.applied("app", LONG).await.unwrap();
-    let leases = a.controller.locks.lock(network.id).await;
+    let leases = a.controller.cluster.locks.lock(network.id).await;
     let place = (network.id, t, key("k"));
     a.controller.context.agent().removals.add([place]);
 
@@ -141,7 +142,13 @@ async fn barrier_fails_while_a_removal_is_pending() {
     assert_eq!(early.lacking, [second_node()]);
     assert_eq!(late.lacking, []);
     assert_eq!(late.version.seq, early.version.seq + 1);
-    let there = b.controller.parts.handle.list(network.id, None).await;
+    let there = b
+        .controller
+        .cluster
+        .parts
+        .handle
+        .list(network.id, None)
+        .await;
     assert_eq!(there.unwrap(), []);
 }
 
@@ -181,7 +188,7 @@ async fn watch_reports_synced_after_all_entries() {
     for n in 0..ENTRIES {
         let value = Value::new(&b"v"[..]).unwrap();
         let entry = (TableName::new("t").unwrap(), key(&format!("k{n}")), value);
-        let handle = &a.controller.parts.handle;
+        let handle = &a.controller.cluster.parts.handle;
         let put = handle.put(network.id, entry, PutMode::Create);
         put.await.unwrap();
     }
@@ -190,7 +197,7 @@ async fn watch_reports_synced_after_all_entries() {
         network: Some(network.id),
         ..WatchFilter::default()
     };
-    let mut watch = b.controller.parts.handle.watch(filter, None);
+    let mut watch = b.controller.cluster.parts.handle.watch(filter, None);
     assert!(
         matches!(next(&mut watch).await, WatcherEvent::Snapshot { entries, .. } if entries.is_empty())
     );
@@ -278,7 +285,7 @@ async fn network_removed_before_the_attachment_is_detached() {
         tokio::time::timeout(LONG, attend).await.unwrap();
     }
 
-    let carried = a.controller.parts.handle.networks().await.unwrap();
+    let carried = a.controller.cluster.parts.handle.networks().await.unwrap();
     assert_eq!(carried.len(), 1);
 }
 
@@ -294,7 +301,7 @@ async fn start_pair(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, Netwo
         assert_eq!(view.unwrap().sync, Some(SyncState::Synced));
         // Wait until each node knows that the other one has attached.
         let attached = async {
-            let handle = &node.controller.parts.handle;
+            let handle = &node.controller.cluster.parts.handle;
             let mut revision = handle.revision();
             while handle.attached(network.id).await.unwrap().len() < 2 {
                 revision.changed().await.unwrap();

@@ -15,6 +15,10 @@ use std::{
 use futures_util::future::BoxFuture;
 use tempfile::{TempDir, tempdir};
 use tokio::time::{sleep, timeout};
+use weft_cluster::{
+    CreateIpam, CreateNetwork, Setup,
+    context::{entropy, propose},
+};
 use weft_core::{
     allocator::{Action, ActionResult},
     model::{NetworkId, NodeId, Prefix, TableEntry, TableName, Value},
@@ -26,16 +30,12 @@ use weft_driver::{
 };
 
 use super::cluster::{Node, SOON, Spy, TestCluster, key, name};
-use crate::{
-    CreateIpam, CreateNetwork, Setup,
-    context::{entropy, propose},
-};
 
 #[tokio::test]
 async fn store_works_after_an_abandoned_access() {
     let disk = tempdir().unwrap();
     let node = TestCluster::new().start(1, &disk, Spy::new().0).await;
-    let store = &node.controller.store;
+    let store = &node.controller.cluster.store;
     let (resume, resumed) = std::sync::mpsc::sync_channel(1);
     let access = store.access(move |store| {
         store.put_engine_network("first", NetworkId(1))?;
@@ -73,7 +73,7 @@ async fn abandoned_write_is_stored_exactly_if_it_is_published() {
         controller.context.drain().await;
 
         let published = controller.tables.entries("app", table.clone()).await;
-        let stored = controller.parts.store.entries().unwrap();
+        let stored = controller.cluster.parts.store.entries().unwrap();
         assert_eq!(published.unwrap().len(), stored.len());
         if !is_abandoned {
             assert!(!stored.is_empty());
@@ -130,9 +130,15 @@ async fn keyring_is_used_after_an_abandoned_fetch() {
         let member = cluster.start(2, &disks.1, Spy::new().0).await;
         cluster.init_cluster(&voter).await;
         replace_primary_key(&voter).await;
-        let own = &member.controller.parts;
+        let own = &member.controller.cluster.parts;
         own.store.set_identity(&cluster.identity(own.node)).unwrap();
-        let address = voter.controller.parts.handle.address(NodeId(1)).await;
+        let address = voter
+            .controller
+            .cluster
+            .parts
+            .handle
+            .address(NodeId(1))
+            .await;
         let peer = (NodeId(1), address.unwrap().unwrap());
         let keys = &member.controller.trust.keys;
 
@@ -238,7 +244,7 @@ async fn leader_with_ipam(disk: &TempDir) -> (Node, Arc<SinglePool>) {
     cluster.init_cluster(&node).await;
     node.until_leader().await;
     let ipam = Arc::<SinglePool>::default();
-    let registry = &node.controller.parts.registry;
+    let registry = &node.controller.cluster.parts.registry;
     let registered = registry.register_ipam("single", Origin::BuiltIn, ipam.clone());
     registered.unwrap();
     (node, ipam)
@@ -258,12 +264,12 @@ fn network_with_ipam() -> CreateNetwork {
 /// Returns whether the cluster has a network after the running operations.
 async fn has_network(node: &Node) -> bool {
     node.controller.context.drain().await;
-    let raft = &node.controller.parts.raft;
+    let raft = &node.controller.cluster.parts.raft;
     raft.read(|state| !state.networks().is_empty())
 }
 
 async fn replace_primary_key(voter: &Node) {
-    let parts = &voter.controller.parts;
+    let parts = &voter.controller.cluster.parts;
     let key = ClusterKey::random(&mut entropy());
     let Ok(ActionResult::Key(id)) = propose(&parts.raft, Action::AddKey { key }).await else {
         panic!("no key was added");

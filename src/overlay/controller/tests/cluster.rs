@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing_mutex::stdsync::Mutex;
+use weft_cluster::{Dependencies, Lifetimes, RaftStreams};
 use weft_core::{
     allocator::{
         Action, ActionResult, Allocator, LeaseReply, LeaseRequest, NetworkSpec, Proposal, Secret,
@@ -25,14 +26,15 @@ use weft_driver::{
 };
 use weft_raft::{Raft, RaftConfig, RaftTimings};
 use weft_store::{NodeIdentity, Store, StoreError};
+use weft_transport as runtime;
 use weft_transport::{
-    self as runtime, Sockets,
+    Sockets,
     clock::{self, Clock},
     streams::{self, Dialer, Limits, Tls},
     trust::{Ca, CertifiedName, Credentials, NodeKey, VALID_FOR},
 };
 
-use crate::{Controller, Dependencies, Lifetimes, RaftStreams, reads_actions};
+use crate::{Controller, reads_actions};
 
 /// Time limit for expected events.
 pub(super) const SOON: Duration = Duration::from_secs(10);
@@ -68,7 +70,7 @@ impl TestCluster {
     pub(super) fn new() -> Self {
         let cluster = ClusterId(7);
         let ca = Ca::create(cluster).unwrap();
-        let key = ClusterKey::random(&mut crate::context::entropy());
+        let key = ClusterKey::random(&mut weft_cluster::context::entropy());
         let mut this = Self {
             cluster,
             keyring: Keyring::new(KeyId(1), key),
@@ -110,10 +112,10 @@ impl TestCluster {
             ca_key_der: Secret(self.ca.key_der.to_vec()),
             keyring: self.keyring.clone(),
             token_secret: TokenSecret(SECRET),
-            founder: node.controller.parts.node,
-            name: node.controller.parts.name.clone(),
+            founder: node.controller.cluster.parts.node,
+            name: node.controller.cluster.parts.name.clone(),
         };
-        let founded = node.controller.parts.raft.bootstrap(genesis);
+        let founded = node.controller.cluster.parts.raft.bootstrap(genesis);
         founded.await.unwrap();
     }
 
@@ -152,16 +154,16 @@ impl TestCluster {
     pub(super) async fn lease(&mut self, network: &NetworkRecord, node: &Node) {
         let leased = self.agree(Action::LeaseBlock {
             network: network.id,
-            node: node.controller.parts.node,
+            node: node.controller.cluster.parts.node,
             family: Family::V4,
         });
-        let id = node.controller.parts.node;
+        let id = node.controller.cluster.parts.node;
         let expected = ActionResult::Leases {
             network: network.id,
             node: id,
             blocks: Vec::new(),
         };
-        let mut leases = node.controller.locks.lock(network.id).await;
+        let mut leases = node.controller.cluster.locks.lock(network.id).await;
         for outcome in [expected, leased] {
             let answer = (LeaseRequest::Confirm, LeaseReply::Applied(outcome));
             leases.handle_answer((network, id), answer, &[], Instant::default());
@@ -178,7 +180,7 @@ impl TestCluster {
         let (log_entries, floor) = self.allocator.cluster_log();
         let through = log_entries.last().map_or(floor, |log_entry| log_entry.seq);
         for node in nodes {
-            let handle = &node.controller.parts.handle;
+            let handle = &node.controller.cluster.parts.handle;
             handle
                 .cluster_log(log_entries.clone(), floor, through)
                 .await
@@ -324,8 +326,16 @@ pub(super) struct Node {
 impl Node {
     /// Adds the members that another node knows to this one.
     pub(super) async fn connect(&self, other: &Self) {
-        let states = other.controller.parts.handle.member_states().await.unwrap();
+        let states = other
+            .controller
+            .cluster
+            .parts
+            .handle
+            .member_states()
+            .await
+            .unwrap();
         self.controller
+            .cluster
             .parts
             .handle
             .apply_members(states)
@@ -337,9 +347,9 @@ impl Node {
     pub(super) async fn until_leader(&self) {
         self.until(NetworkId::CLUSTER, "leader", |entries| entries == 1)
             .await;
-        let raft = &self.controller.parts.raft;
+        let raft = &self.controller.cluster.parts.raft;
         let led = async {
-            let mut revision = self.controller.parts.handle.revision();
+            let mut revision = self.controller.cluster.parts.handle.revision();
             while raft.leader().is_none() {
                 revision.changed().await.unwrap();
             }
@@ -354,7 +364,7 @@ impl Node {
 
     /// Stops the node and closes its data file.
     pub(super) async fn stop(self) {
-        self.controller.parts.raft.shutdown().await;
+        self.controller.cluster.parts.raft.shutdown().await;
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
@@ -367,7 +377,7 @@ impl Node {
         table: &str,
         wanted: impl Fn(usize) -> bool,
     ) {
-        let handle = &self.controller.parts.handle;
+        let handle = &self.controller.cluster.parts.handle;
         let table = TableName::new(table).unwrap();
         let mut revision = handle.revision();
         let reached = async {

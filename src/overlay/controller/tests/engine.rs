@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use tempfile::tempdir;
+use weft_cluster::{ControllerError, EndpointNames};
 use weft_core::model::{DNS_NAMES_TABLE, DnsName, EndpointId, Family};
 
 use super::cluster::{Spy, TestCluster, name};
-use crate::{ControllerError, EndpointNames, EngineEndpoint, ReservedAddress};
+use crate::{EngineEndpoint, ReservedAddress};
 
 const ENDPOINT: EndpointId = EndpointId(5);
 

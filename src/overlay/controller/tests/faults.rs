@@ -1,10 +1,10 @@
 //! The faults of different features in the status of a node.
 
 use tempfile::tempdir;
+use weft_cluster::Faults;
 use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 
 use super::cluster::{Spy, TestCluster};
-use crate::Faults;
 
 #[tokio::test]
 async fn status_has_the_current_faults_of_all_registered_sources() {

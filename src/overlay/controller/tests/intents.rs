@@ -1,11 +1,11 @@
 //! Calls to drivers that outlive the daemon: after a crash, the next daemon reverts incomplete ones.
 
 use tempfile::tempdir;
+use weft_cluster::ControllerError;
 use weft_core::model::{EndpointId, EndpointRecord, Mac, NetworkId};
 use weft_store::{NetworkIntent, Store};
 
 use super::cluster::{Node, Spy, TestCluster, name};
-use crate::ControllerError;
 
 #[tokio::test]
 async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
@@ -23,7 +23,7 @@ async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
     a.controller.context.ready_network("app").await.unwrap();
 
     assert_eq!(spy.called("delete_endpoint"), 1);
-    let store = &a.controller.parts.store;
+    let store = &a.controller.cluster.parts.store;
     assert_eq!(store.endpoint_intents().unwrap(), []);
     let asked = store.network_intents(NetworkIntent::SetUp).unwrap();
     assert_eq!(asked, [(NetworkId(1), name("spy"))]);
@@ -62,7 +62,7 @@ async fn removed_network_is_deleted_from_drivers_and_disk() {
 
     assert_eq!(spy.called("delete_endpoint"), 1);
     assert!(spy.called("delete_network") >= 1);
-    let store = &a.controller.parts.store;
+    let store = &a.controller.cluster.parts.store;
     assert_eq!(store.endpoint_intents().unwrap(), []);
     for asked in [NetworkIntent::SetUp, NetworkIntent::Allocate] {
         assert_eq!(store.network_intents(asked).unwrap(), []);
@@ -78,7 +78,7 @@ async fn no_intent_is_stored_for_a_driver_in_the_daemon() {
     cluster.network("app", &[&a]).await;
     a.controller.context.ready_network("app").await.unwrap();
 
-    let store = &a.controller.parts.store;
+    let store = &a.controller.cluster.parts.store;
     assert_eq!(store.network_intents(NetworkIntent::SetUp).unwrap(), []);
 }
 

@@ -5,6 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tempfile::tempdir;
+use weft_cluster::{
+    calls::requests::{MemberRequest, VoterReply},
+    context::{entropy, propose},
+    trust::authority::AuthoritiesReply,
+};
 use weft_core::{
     allocator::Action,
     model::{ClusterId, NodeId},
@@ -20,11 +25,6 @@ use weft_transport::{
 };
 
 use super::cluster::{Node, Spy, TestCluster};
-use crate::{
-    cluster::requests::{MemberRequest, VoterReply},
-    context::{entropy, propose},
-    trust::authority::AuthoritiesReply,
-};
 
 const CLUSTER: ClusterId = ClusterId(7);
 const ATTACKER: NodeId = NodeId(3);
@@ -108,7 +108,14 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
         member.controller.trust.keys.own_ring().await.unwrap(),
         before
     );
-    let identity = member.controller.parts.store.identity().unwrap().unwrap();
+    let identity = member
+        .controller
+        .cluster
+        .parts
+        .store
+        .identity()
+        .unwrap()
+        .unwrap();
     let credentials = Credentials::from_bytes(&identity.credentials).unwrap();
     assert_eq!(credentials.trusts_version(), 0);
 }
@@ -120,10 +127,10 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     let member = cluster.start(2, &disks.1, Spy::new().0).await;
     cluster.init_cluster(&voter).await;
     store_identity(&cluster, &member, 2);
-    let own = &voter.controller.parts;
+    let own = &voter.controller.cluster.parts;
     let old = own.raft.read(|state| state.ring()).unwrap();
     let key = ClusterKey::random(&mut entropy());
-    let added = propose(&voter.controller.parts.raft, Action::AddKey { key });
+    let added = propose(&voter.controller.cluster.parts.raft, Action::AddKey { key });
     added.await.unwrap();
     let address = own.handle.address(NodeId(1)).await.unwrap().unwrap();
 
@@ -161,5 +168,10 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
 /// Stores the identity that makes a node a member.
 fn store_identity(cluster: &TestCluster, node: &Node, number: u64) {
     let identity = cluster.identity(NodeId(number));
-    node.controller.parts.store.set_identity(&identity).unwrap();
+    node.controller
+        .cluster
+        .parts
+        .store
+        .set_identity(&identity)
+        .unwrap();
 }

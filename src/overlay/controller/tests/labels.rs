@@ -1,13 +1,13 @@
 //! Labels and capabilities of nodes, and their lifetime.
 
 use tempfile::tempdir;
+use weft_cluster::{ControllerError, NamedMember};
 use weft_core::{
     model::{Label, LabelChange, LabelError, Labels, NetworkId, NodeId},
     netdb::BarrierResult,
 };
 
 use super::cluster::{Node, SOON, Spy, TestCluster};
-use crate::{ControllerError, NamedMember};
 
 #[tokio::test]
 async fn changed_labels_are_published_and_survive_a_restart() {
@@ -29,7 +29,7 @@ async fn changed_labels_are_published_and_survive_a_restart() {
         .change_labels(changes(&["zone=b", "rack=7", "none-"]));
 
     assert_eq!(changed.await.unwrap(), labels(&["rack=7", "zone=b"]));
-    let handle = &a.controller.parts.handle;
+    let handle = &a.controller.cluster.parts.handle;
     let applied = handle.applied(NetworkId::CLUSTER, SOON).await.unwrap();
     assert_eq!(applied.1, BarrierResult::Everywhere);
     assert_eq!(seen(&b).await.labels, labels(&["rack=7", "zone=b"]));
@@ -57,7 +57,7 @@ async fn change_during_a_long_start_is_sent_at_once() {
     let b = cluster.start(2, &disks.1, Spy::new().0).await;
     let a = cluster.start(1, &disks.0, Spy::new().0).await;
     // The start needs this lock to restore the endpoint.
-    let _lock = a.controller.locks.lock(network.id).await;
+    let _lock = a.controller.cluster.locks.lock(network.id).await;
     b.connect(&a).await;
 
     let changed = a.controller.members.change_labels(changes(&["zone=b"]));

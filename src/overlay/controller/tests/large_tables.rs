@@ -24,7 +24,7 @@ fn long_lists_wait_for_another_thread_while_the_event_loop_answers() {
         let network = cluster.network("app", &[&node]).await.id;
         publish(&node, network, 0..ENTRIES).await;
         let tables = &node.controller.tables;
-        let handle = &node.controller.parts.handle;
+        let handle = &node.controller.cluster.parts.handle;
         tables.get("app", table(), key("0")).await.unwrap();
         let (release, released) = mpsc::channel();
         spawn_blocking(move || released.recv());
@@ -78,7 +78,7 @@ async fn publish(node: &Node, network: NetworkId, keys: Range<usize>) {
             key,
             value,
         });
-        let handle = &node.controller.parts.handle;
+        let handle = &node.controller.cluster.parts.handle;
         handle
             .put_all(network, entries.collect(), false)
             .await

@@ -3,6 +3,9 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use tempfile::tempdir;
+use weft_cluster::{
+    ControllerError, CreateIpam, CreateNetwork, context::propose, trust::certificate::CertifyReply,
+};
 use weft_core::{
     allocator::Action,
     model::{ClusterId, NetworkId, NodeId, TableName},
@@ -14,9 +17,6 @@ use weft_transport::{
 };
 
 use super::cluster::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
-use crate::{
-    ControllerError, CreateIpam, CreateNetwork, context::propose, trust::certificate::CertifyReply,
-};
 
 #[tokio::test]
 async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
@@ -57,7 +57,13 @@ async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
     let made = made.await.unwrap();
 
     assert_eq!(made.record.address.unwrap().0.addr(), wanted);
-    let blocks = || a.controller.parts.raft.read(|state| state.blocks().count());
+    let blocks = || {
+        a.controller
+            .cluster
+            .parts
+            .raft
+            .read(|state| state.blocks().count())
+    };
     assert_eq!(blocks(), 1);
     a.controller.endpoints.remove("app", "web").await.unwrap();
     a.until(NetworkId::CLUSTER, "blocks", |blocks| blocks == 0)
@@ -85,7 +91,12 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
         driver: name("nosuch"),
         options: BTreeMap::new(),
     };
-    let before = a.controller.parts.raft.read(|state| state.last_entry_seq());
+    let before = a
+        .controller
+        .cluster
+        .parts
+        .raft
+        .read(|state| state.last_entry_seq());
 
     let refused = a.controller.networks.create(unknown).await;
     let of_ipam = a.controller.networks.create(CreateNetwork {
@@ -95,7 +106,12 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
 
     assert!(matches!(refused, Err(ControllerError::Registry(_))));
     assert!(matches!(of_ipam.await, Err(ControllerError::Registry(_))));
-    let after = a.controller.parts.raft.read(|state| state.last_entry_seq());
+    let after = a
+        .controller
+        .cluster
+        .parts
+        .raft
+        .read(|state| state.last_entry_seq());
     assert_eq!(after, before);
     assert!(a.controller.networks.create(request("app")).await.is_ok());
 }
@@ -176,7 +192,10 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
         .await;
     assert!(matches!(garbage, CertifyReply::Refused(_)));
 
-    let removed = propose(&a.controller.parts.raft, Action::RemoveMember { node });
+    let removed = propose(
+        &a.controller.cluster.parts.raft,
+        Action::RemoveMember { node },
+    );
     removed.await.unwrap();
     let removed = a
         .controller
@@ -293,8 +312,16 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
     a.controller.left().await;
     b.until(network.id, "endpoints", |entries| entries == 0)
         .await;
-    assert!(a.controller.parts.store.identity().unwrap().is_none());
-    assert_eq!(b.controller.parts.raft.status().voters, [NodeId(2)]);
+    assert!(
+        a.controller
+            .cluster
+            .parts
+            .store
+            .identity()
+            .unwrap()
+            .is_none()
+    );
+    assert_eq!(b.controller.cluster.parts.raft.status().voters, [NodeId(2)]);
     let still = b.controller.networks.create(request("more")).await;
     assert!(still.is_ok());
 }
@@ -325,18 +352,29 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
     let a = cluster.start(1, &disk, Spy::new().0).await;
     // Without a leader, a missing network does not prove that it was removed.
     a.controller.attachments.sweep_now().await.unwrap();
-    let own = a.controller.store.own_endpoints(network.id).await.unwrap();
+    let own = a
+        .controller
+        .cluster
+        .store
+        .own_endpoints(network.id)
+        .await
+        .unwrap();
     assert_eq!(own.len(), 1);
 
     cluster.init_cluster(&a).await;
-    let before = a.controller.parts.raft.status().last_log;
+    let before = a.controller.cluster.parts.raft.status().last_log;
     a.controller.attachments.sweep_now().await.unwrap();
 
     assert_eq!(
-        a.controller.store.own_endpoints(network.id).await.unwrap(),
+        a.controller
+            .cluster
+            .store
+            .own_endpoints(network.id)
+            .await
+            .unwrap(),
         []
     );
-    let after = a.controller.parts.raft.status().last_log;
+    let after = a.controller.cluster.parts.raft.status().last_log;
     assert_eq!(after, before, "a question needs no entry in the Raft log");
 }
 
@@ -405,7 +443,12 @@ async fn restarted_node_confirms_its_leases_before_it_allocates() {
 
     let had = [web.record.address, gone.record.address];
     assert!(!had.contains(&db.record.address), "{db:?}");
-    let blocks = a.controller.parts.raft.read(|state| state.blocks().count());
+    let blocks = a
+        .controller
+        .cluster
+        .parts
+        .raft
+        .read(|state| state.blocks().count());
     assert_eq!(blocks, 2, "the first block is in its cool-down");
 }
 
@@ -421,7 +464,7 @@ async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
         .unwrap();
     let app = a.controller.networks.create(request("app")).await.unwrap();
     let both = async {
-        let handle = &a.controller.parts.handle;
+        let handle = &a.controller.cluster.parts.handle;
         let mut revision = handle.revision();
         while handle.attached(app.id).await.unwrap().len() < 2 {
             revision.changed().await.unwrap();
@@ -431,15 +474,22 @@ async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
     let address = app.subnets[0].prefix.0.hosts().nth(99);
     let made = a.controller.endpoints.create("app", name("web"), address);
     made.await.unwrap();
-    let blocks = || a.controller.parts.raft.read(|state| state.blocks().count());
+    let blocks = || {
+        a.controller
+            .cluster
+            .parts
+            .raft
+            .read(|state| state.blocks().count())
+    };
     // Pending removals are executed in order. The first one waits for this lock.
-    let turn = a.controller.locks.lock(first.id).await;
+    let turn = a.controller.cluster.locks.lock(first.id).await;
     let table = TableName::new("t").unwrap();
     let places = [first.id, app.id].map(|network| (network, table.clone(), key("k")));
     a.controller.context.agent().removals.add(places);
 
     a.controller.endpoints.remove("app", "web").await.unwrap();
     a.controller
+        .cluster
         .addresses
         .return_leases_of(app.id)
         .await

@@ -22,6 +22,7 @@ mod shared_keys;
 mod tables;
 
 use tempfile::tempdir;
+use weft_cluster::{ControllerError, EndpointState};
 use weft_core::{
     model::{TableEntry, TableName, Value},
     netdb::{PutMode, WriteError},
@@ -30,7 +31,6 @@ use weft_driver::Scope;
 use weft_transport::PutError;
 
 use self::cluster::{Spy, TestCluster, key, name};
-use super::{ControllerError, EndpointState};
 
 /// Each change of an entry is sent once to the drivers of other nodes. The driver that published the entry does not have to remove
 /// it.
@@ -186,7 +186,7 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
         Value::new(&b"theirs"[..]).unwrap(),
     );
     // Bypass the controller: it rejects writes to the tables of drivers.
-    let handle = &b.controller.parts.handle;
+    let handle = &b.controller.cluster.parts.handle;
     let put = handle.put(network.id, taken, PutMode::Create);
     put.await.unwrap();
     a.until(network.id, "spied", |entries| entries == 1).await;
@@ -278,7 +278,13 @@ async fn removed_network_deletes_its_endpoints() {
         .unwrap();
     assert_eq!(spy.called("delete_endpoint"), 1);
     assert_eq!(spy.called("delete_network"), 1);
-    let left = a.controller.store.own_endpoints(network.id).await.unwrap();
+    let left = a
+        .controller
+        .cluster
+        .store
+        .own_endpoints(network.id)
+        .await
+        .unwrap();
     assert_eq!(left, []);
     let gone = a.controller.networks.inspect("app").await;
     assert!(matches!(gone, Err(ControllerError::NoSuchNetwork(_))));
@@ -303,7 +309,7 @@ async fn failed_removal_is_retried_until_the_entry_is_gone() {
     put.await.unwrap();
 
     // A removal begins on disk.
-    let store = &a.controller.parts.store;
+    let store = &a.controller.cluster.parts.store;
     store
         .remove_entry(network.id, &entry.table, &entry.key)
         .unwrap();
@@ -330,7 +336,7 @@ async fn write_above_the_limit_is_rejected_and_not_stored() {
     loop {
         let TableEntry { table, key, value } = entry(n);
         let put = (table, key, value);
-        let handle = &a.controller.parts.handle;
+        let handle = &a.controller.cluster.parts.handle;
         match handle.put(network.id, put, PutMode::Create).await {
             Ok(_version) => n += 1,
             Err(refused) => {
@@ -343,7 +349,7 @@ async fn write_above_the_limit_is_rejected_and_not_stored() {
     let refused = a.controller.tables.put("app", entry(n), PutMode::Upsert);
 
     assert!(matches!(refused.await, Err(ControllerError::Backpressure)));
-    assert_eq!(a.controller.parts.store.entries().unwrap(), []);
+    assert_eq!(a.controller.cluster.parts.store.entries().unwrap(), []);
 }
 
 #[tokio::test]

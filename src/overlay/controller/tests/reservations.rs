@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use serde_json::json;
 use tempfile::{TempDir, tempdir};
 use tokio::time;
+use weft_cluster::{CreateNetwork, SubnetRequest, UpdateEndpoint};
 use weft_core::{keys::SERVICE, model::Prefix, tables::SERVICES};
 use weft_driver::{Agreed, Origin};
 use weft_rules::services::{
@@ -13,7 +14,6 @@ use weft_rules::services::{
 };
 
 use super::cluster::{Node, Spy, TestCluster, name};
-use crate::{CreateNetwork, SubnetRequest, UpdateEndpoint};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -67,7 +67,7 @@ async fn command_removes_a_reservation_or_takes_it_over() {
 pub(super) async fn start() -> (Node, TempDir) {
     let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
     let node = cluster.start(1, &disk, Spy::new().0).await;
-    let registry = &node.controller.parts.registry;
+    let registry = &node.controller.cluster.parts.registry;
     let driver = Arc::new(Spy::new().0);
     registry
         .register("overlay", Origin::BuiltIn, driver)
@@ -117,7 +117,14 @@ async fn reserve(node: &Node, service: &str) -> Vec<IpAddr> {
 
 async fn until_reserved(node: &Node, expected: &[&str]) {
     until(async || {
-        let rows = node.controller.parts.handle.rows(SERVICES).await.unwrap();
+        let rows = node
+            .controller
+            .cluster
+            .parts
+            .handle
+            .rows(SERVICES)
+            .await
+            .unwrap();
         let reserved = rows.iter().filter(|row| is_reservation(&row.record.spec));
         let mut names = Vec::from_iter(reserved.map(|row| row.record.name.as_str()));
         names.sort_unstable();

@@ -3,10 +3,11 @@
 use std::{fs, net::IpAddr, time::Duration};
 
 use tempfile::tempdir;
+use weft_cluster::EndpointState;
 use weft_core::model::{EndpointId, Family, Mac, NetworkId, Prefix};
 
 use super::cluster::{Node, Spy, TestCluster, name};
-use crate::{EndpointState, EngineEndpoint};
+use crate::EngineEndpoint;
 
 const ENDPOINT: EndpointId = EndpointId(5);
 
@@ -73,9 +74,9 @@ async fn late_report_of_a_lost_sandbox_does_not_undo_a_join() {
     make(&node, network.id).await;
     let (controller, sandbox) = (&node.controller, Some(disk.path().join("web")));
     let state = async || controller.endpoints.list(Some("app")).await.unwrap()[0].state;
-    let lock = controller.locks.lock(network.id).await;
+    let lock = controller.cluster.locks.lock(network.id).await;
     let report = async {
-        while !controller.locks.has_waiters(network.id) {
+        while !controller.cluster.locks.has_waiters(network.id) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let left = controller.endpoints.leave_lost_sandbox(&network, ENDPOINT);

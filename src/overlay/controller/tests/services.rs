@@ -10,7 +10,7 @@ use super::reservations::start;
 async fn first_service_of_a_network_is_listed_with_its_backends() {
     let (node, _disk) = start().await;
     let services = &node.controller.services;
-    let mut records = node.controller.parts.handle.watch_table(SERVICES);
+    let mut records = node.controller.cluster.parts.handle.watch_table(SERVICES);
     records.next().await.unwrap();
     let request = serde_json::from_value(json!({ "name": "container" })).unwrap();
 

@@ -5,6 +5,7 @@ use std::{pin::pin, time::Duration};
 use futures_util::FutureExt;
 use tempfile::tempdir;
 use weft_agent::tables::PutOptions;
+use weft_cluster::ControllerError;
 use weft_core::{
     model::{NetworkId, NodeId, TableEntry, TableName, Value},
     netdb::{ATTACH_TABLE, BarrierResult, PutMode},
@@ -12,7 +13,6 @@ use weft_core::{
 };
 
 use super::cluster::{Spy, TestCluster, key, name};
-use crate::ControllerError;
 
 #[tokio::test]
 async fn drivers_and_users_cannot_write_built_in_tables() {
@@ -134,7 +134,13 @@ async fn live_member_that_has_not_attached_lacks_the_changes() {
     };
     assert_eq!(applied(Duration::from_mins(1), 1).await.1, 1);
 
-    b.controller.parts.handle.detach(network).await.unwrap();
+    b.controller
+        .cluster
+        .parts
+        .handle
+        .detach(network)
+        .await
+        .unwrap();
     a.until(NetworkId::CLUSTER, ATTACH_TABLE, |entries| entries == 1)
         .await;
 
@@ -155,7 +161,7 @@ async fn abandoned_barriers_do_not_fail_the_next_one() {
         .await;
     b.stop().await;
     super::join(&a, "web").await;
-    let handle = &a.controller.parts.handle;
+    let handle = &a.controller.cluster.parts.handle;
     let limit = Duration::from_mins(1);
 
     for _ in 0..1_100 {
@@ -180,7 +186,7 @@ async fn entries_are_written_and_expire_while_an_endpoint_waits_for_its_driver()
     let tables = &node.controller.tables;
     node.controller.context.ready_network("app").await.unwrap();
     tables.list("app").await.unwrap();
-    let _operation = node.controller.locks.lock(network).await;
+    let _operation = node.controller.cluster.locks.lock(network).await;
     let options = PutOptions {
         ttl: Some(Duration::from_millis(50)),
         ..PutOptions::default()
@@ -224,7 +230,7 @@ async fn write_during_a_long_start_is_sent_at_once() {
     let b = cluster.start(2, &disks.1, Spy::new().0).await;
     let a = cluster.start(1, &disks.0, Spy::new().0).await;
     // The start needs this lock to restore the endpoint.
-    let _lock = a.controller.locks.lock(slow).await;
+    let _lock = a.controller.cluster.locks.lock(slow).await;
     cluster.publish(&[&a, &b]).await;
     b.connect(&a).await;
 

@@ -25,7 +25,7 @@ use super::{
     network_lists::NetworkLists,
     projects::ProjectNetworks,
 };
-use crate::docker::{
+use crate::{
     creations::Creations,
     definition::{
         DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
@@ -249,7 +249,14 @@ impl NetworkAdoption {
                 Err(error) => return Err(error.into()),
             },
         };
-        if !is_own_file || !networks.remove_if_unused(&record).await? {
+        if !is_own_file
+            || !self
+                .engine
+                .controller
+                .unused_networks
+                .remove_if_unused(&record)
+                .await?
+        {
             return Err(AdoptionError::Rejected(describe_difference(
                 &record,
                 &difference,
@@ -309,7 +316,7 @@ impl NetworkAdoption {
             {
                 self.engine
                     .controller
-                    .networks
+                    .unused_networks
                     .remove_if_unused(&other)
                     .await?;
             }
@@ -367,7 +374,7 @@ impl NetworkAdoption {
                 || !self
                     .engine
                     .controller
-                    .networks
+                    .unused_networks
                     .remove_if_unused(record)
                     .await?
             {

@@ -17,7 +17,7 @@ use super::{
     listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest, GATEWAY_BRIDGE},
     network_lists::NetworkLists,
 };
-use crate::docker::definition::{RESERVED_OPTION, TextOptions};
+use crate::definition::{RESERVED_OPTION, TextOptions};
 
 /// The engine's next bridges are expected among the first 2⁸ subnets of a pool.
 const NEXT_BRIDGES_BITS: u8 = 8;
@@ -195,6 +195,6 @@ impl SubnetReservations {
     }
 }
 
-pub(in crate::docker) fn overlap(one: Prefix, other: Prefix) -> bool {
+pub(crate) fn overlap(one: Prefix, other: Prefix) -> bool {
     one.0.contains(&other.0) || other.0.contains(&one.0)
 }

@@ -22,14 +22,14 @@ const FILE_NAME: &str = "config.v2.json";
 const FILE_MAX: u64 = 32 << 20;
 
 /// The files of the containers of one engine.
-pub(in crate::docker) struct ContainerFiles {
+pub(crate) struct ContainerFiles {
     directory: PathBuf,
     /// When each file had been written at the last search.
     written: BTreeMap<String, SystemTime>,
 }
 
 impl ContainerFiles {
-    pub(in crate::docker) async fn new(controller: &Controller) -> Result<Self, ControllerError> {
+    pub(crate) async fn new(controller: &Controller) -> Result<Self, ControllerError> {
         let root = controller.engine.notes().await?.data_root;
         Ok(Self::in_root(root.as_deref()))
     }
@@ -43,7 +43,7 @@ impl ContainerFiles {
     }
 
     /// Returns whether the container with this id is known to have a name.
-    pub(in crate::docker) async fn has_name(&self, id: &str, name: &str) -> bool {
+    pub(crate) async fn has_name(&self, id: &str, name: &str) -> bool {
         self.read(id)
             .await
             .is_some_and(|container| container.name() == name)

@@ -5,9 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::{FutureExt, future::BoxFuture};
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Map, Value, json};
-use weft_api::null_as_default;
 use weft_controller::EngineContainers;
-use weft_plugin::{CallError, Client};
+use weft_plugin::{CallError, Client, null_as_default};
 
 use super::{
     listing::{EngineEvent, EngineNetwork, query_value},

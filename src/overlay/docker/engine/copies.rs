@@ -22,7 +22,7 @@ use super::{
     projects::ProjectNetworks,
     removals::NetworkRemovals,
 };
-use crate::docker::{
+use crate::{
     creations::Creations,
     definition::{NETWORK_OPTION, NetworkDefinition, TextOptions, project_of},
 };

@@ -5,7 +5,7 @@ use weft_core::model::{NetworkRecord, is_internal, printable};
 use weft_rules::diagnosis::quote;
 
 use super::{copy_decision::CopyFault, network_lists::NetworkLists, removals::HASH_LABEL};
-use crate::docker::definition::{NETWORK_OPTION, NetworkDefinition, project_of};
+use crate::definition::{NETWORK_OPTION, NetworkDefinition, project_of};
 
 /// The labels of a network that Compose reads.
 const COMPOSE_LABELS: [&str; 3] = [PROJECT_LABEL, "com.docker.compose.network", HASH_LABEL];

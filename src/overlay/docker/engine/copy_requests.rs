@@ -10,7 +10,7 @@ use super::{
     adoption::definition_of,
     listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest},
 };
-use crate::docker::{creations::Creations, definition::NetworkDefinition};
+use crate::{creations::Creations, definition::NetworkDefinition};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -15,9 +15,8 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
-use weft_api::null_as_default;
 use weft_dataplane::run_in_namespace;
-use weft_plugin::Client;
+use weft_plugin::{Client, null_as_default};
 
 use super::{addresses::ContainerAddresses, process::EngineProcess};
 

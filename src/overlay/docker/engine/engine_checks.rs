@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use weft_api::null_as_default;
 use weft_core::{
     allocator::VNI_FIRST,
     model::{NetworkRecord, Vni},
 };
+use weft_plugin::null_as_default;
 use weft_rules::overlay::TunnelSettings;
 
 use super::{bridge_pools::BridgePool, listing::EngineNetwork};

@@ -42,7 +42,7 @@ const START_MAX: Duration = Duration::from_secs(180);
 /// A part of Weft's errors about a fixed address. The engine passes on only their text.
 const ADDRESS_IN_USE: &str = " is in use by ";
 /// The end of Weft's errors about a fixed address that a lost host may still use.
-pub(in crate::docker) const ADDRESS_WAIT: &str =
+pub(crate) const ADDRESS_WAIT: &str =
     "a container with a restart policy starts by itself when the address is free";
 /// A part of the engine's errors about the namespace of a container that does not run.
 const NO_NAMESPACE: &str = " join ";
@@ -61,9 +61,9 @@ pub(super) struct FailedStarts {
 
 /// Events that change which containers can start. All clones share them.
 #[derive(Clone, Debug)]
-pub(in crate::docker) struct StartSignals {
+pub(crate) struct StartSignals {
     /// Notified when a start may have failed.
-    pub(in crate::docker) failure: Arc<Notify>,
+    pub(crate) failure: Arc<Notify>,
     /// Whether the addresses of ended containers are released, so that each can get its own again.
     pub(super) is_released: watch::Sender<bool>,
     /// The containers that have stopped for another reason. Only a user starts them, and sees the error if that fails.
@@ -88,7 +88,7 @@ impl Default for StartSignals {
 
 impl StartSignals {
     /// Notes that a start has failed with [`ADDRESS_WAIT`].
-    pub(in crate::docker) fn notify_address_wait(&self) {
+    pub(crate) fn notify_address_wait(&self) {
         self.has_address_wait.send_replace(true);
     }
 

@@ -289,7 +289,7 @@ impl EngineFollower {
         self.record_event(&event).await;
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
-                self.engine.controller.networks.notify_routes_changed();
+                self.engine.controller.routes.notify_changed();
                 ReconcileScope::All
             }
             ("network", "prune") => {

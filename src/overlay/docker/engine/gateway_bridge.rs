@@ -20,7 +20,7 @@ use super::{
     overlap,
     records::{self, EngineRecord},
 };
-use crate::docker::definition::given_options;
+use crate::definition::given_options;
 
 /// The options that the engine gives its gateway bridge. Newer engines also list its address families.
 const AUTOMATIC_OPTIONS: [(&str, &str); 3] = [
@@ -58,9 +58,7 @@ pub(super) struct GatewayBridge {
 }
 
 /// Returns whether the operator's bridge is missing. It also asks the kernel, because the engine's API is closed during a boot.
-pub(in crate::docker) async fn lacks_gateway_bridge(
-    controller: &Controller,
-) -> Result<bool, ReconcileError> {
+pub(crate) async fn lacks_gateway_bridge(controller: &Controller) -> Result<bool, ReconcileError> {
     let StoredGateway(stored) = records::read(controller).await?;
     Ok(stored.is_some_and(|bridge| bridge.is_removed || !has_interface(&bridge.interface)))
 }

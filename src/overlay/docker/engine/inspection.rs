@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weft_api::null_as_default;
+use weft_controller::engines::own_labels::OwnLabels;
 use weft_core::model::ContainerLabels;
-use weft_plugin::{CallError, Client};
+use weft_plugin::{CallError, Client, null_as_default};
 
 use super::listing::{EngineContainer, query_value};
-use crate::own_labels::OwnLabels;
 
 /// The part of a container's document that names its image. Only the containerd image store has it.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]

@@ -9,13 +9,19 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use weft_api::null_as_default;
-use weft_controller::{PROJECT_LABEL, UpdateEndpoint};
+use weft_controller::{
+    PROJECT_LABEL, UpdateEndpoint,
+    engines::{
+        own_labels::{OwnLabels, published_ports, with_exposed_port},
+        volumes::{ContainerMount, has_state},
+    },
+};
 use weft_core::{
     keys::{self, KeyError},
     model::{ContainerLabels, EndpointId, Prefix},
 };
 use weft_dns::Bridge;
+use weft_plugin::null_as_default;
 use weft_rules::services::labels::mark_stateful;
 
 use super::{
@@ -23,11 +29,7 @@ use super::{
     inspection::ImageManifest,
     projects::{NetworkUser, ONE_OFF_LABEL, SERVICE_LABEL, service_of},
 };
-use crate::{
-    docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions, VERSION_LABEL},
-    own_labels::{OwnLabels, published_ports, with_exposed_port},
-    volumes::{ContainerMount, has_state},
-};
+use crate::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions, VERSION_LABEL};
 
 /// Bridge to which the engine connects containers that have no other network with a gateway.
 pub(super) const GATEWAY_BRIDGE: &str = "docker_gwbridge";

@@ -9,7 +9,7 @@
 //!
 //! The loop compares the engine's lists with the desired state after each change of a network, after each start of the engine, and every
 //! 30 s. The start of a container needs no list. Its end is handled at once, by the reader of the events. The engine creates endpoints
-//! through the plugin socket ([`docker::plugin`](crate::docker::plugin)), which waits for this loop only in a new network.
+//! through the plugin socket ([`docker::plugin`](crate::plugin)), which waits for this loop only in a new network.
 //!
 //! **Invariants:** a network of the engine is changed only if its driver is Weft's. Once it belongs to a network of Weft, it is removed
 //! only if that network was removed, not if its record is missing in the database. An address is released only if the engine's lists do
@@ -193,7 +193,9 @@ pub async fn run(
         client: client.clone(),
         process: process.clone(),
     };
-    controller.networks.set_engine_containers(Arc::new(lister));
+    controller
+        .unused_networks
+        .set_engine_containers(Arc::new(lister));
     let engine = EngineAccess::new(client, config.driver, controller.clone());
     let addresses = ContainerAddresses::new(clients);
     let mut follower = EngineFollower::new(engine, &process, changes, addresses, dns);

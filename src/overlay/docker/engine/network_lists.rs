@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_controller::ListedNetwork;
+use weft_controller::{ListedNetwork, engines::unapplied_options::unapplied_options};
 use weft_core::model::{NetworkId, NetworkRecord};
 
 use super::{listing::EngineNetwork, ownership::NetworkOwnership};
-use crate::{docker::definition::added_options, unapplied_options::unapplied_options};
+use crate::definition::added_options;
 
 /// The networks of the engine and of the cluster.
 pub(super) struct NetworkLists {

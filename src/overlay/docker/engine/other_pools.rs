@@ -18,7 +18,7 @@ use super::{
     ReconcileError, access::EngineAccess, container_list::list_containers,
     copy_requests::CopyCreator, listing::EngineNetwork, network_lists::NetworkLists,
 };
-use crate::docker::creations::Creations;
+use crate::creations::Creations;
 
 /// Time for which such a network must have no container. The first one often follows its creation at once.
 const UNUSED_MIN: Duration = Duration::from_secs(5);

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, de::IgnoredAny};
-use weft_api::null_as_default;
 use weft_core::{keys::needs_network, model::printable};
+use weft_plugin::null_as_default;
 
 use super::{access::EngineAccess, descriptions::EngineInventory, listing::EngineContainer};
 

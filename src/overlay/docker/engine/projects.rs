@@ -20,7 +20,7 @@ use super::{
     records::{self, EngineRecord},
     removals::HASH_LABEL,
 };
-use crate::docker::definition::project_of;
+use crate::definition::project_of;
 
 pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";

@@ -24,7 +24,7 @@ use super::{
     stopped_containers::StoppedContainers,
     unused_addresses::{EngineUsage, UnusedAddresses},
 };
-use crate::docker::creations::Creations;
+use crate::creations::Creations;
 
 /// Calls the parts that change the engine's networks, in their order.
 pub(super) struct NetworkReconciler {

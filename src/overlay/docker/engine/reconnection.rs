@@ -13,7 +13,7 @@ use super::{
     container_list::ContainerSummary,
     listing::{EngineNetwork, short_id},
 };
-use crate::docker::definition::{MAC_OPTION, TextOptions};
+use crate::definition::{MAC_OPTION, TextOptions};
 
 /// The fields for the fixed addresses of an endpoint, with their flags.
 const FIXED_ADDRESSES: [(&str, &str); 2] = [("IPv4Address", "ip"), ("IPv6Address", "ip6")];

@@ -12,7 +12,7 @@ use weft_core::model::Prefix;
 const REQUESTS_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(in crate::docker) enum FollowerRequest {
+pub(crate) enum FollowerRequest {
     /// Give a sandbox its uplink for IPv6, if it needs one, so that its first packet has a route.
     Uplink {
         /// The engine's id.
@@ -36,7 +36,7 @@ pub(super) struct WaitingRequest {
 
 /// All clones share the requests.
 #[derive(Clone, Debug)]
-pub(in crate::docker) struct FollowerRequests {
+pub(crate) struct FollowerRequests {
     sender: mpsc::Sender<WaitingRequest>,
     receiver: Arc<Mutex<mpsc::Receiver<WaitingRequest>>>,
 }
@@ -53,7 +53,7 @@ impl Default for FollowerRequests {
 
 impl FollowerRequests {
     /// Waits until the loop has handled a request, or for `limit`.
-    pub(in crate::docker) async fn send(&self, request: FollowerRequest, limit: Duration) {
+    pub(crate) async fn send(&self, request: FollowerRequest, limit: Duration) {
         let (plugin, done) = oneshot::channel();
         if self
             .sender

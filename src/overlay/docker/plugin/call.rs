@@ -8,11 +8,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use weft_api::http::types::Failure;
-use weft_controller::ControllerError;
+use weft_controller::{ControllerError, Failure};
 use weft_core::model::{IdError, LimitError, MacError, Name, Prefix};
 
-use crate::docker::{
+use crate::{
     definition::{NETWORK_OPTION, usage},
     engine::ADDRESS_WAIT,
 };

@@ -5,7 +5,6 @@ use std::{path::Path, time::Duration};
 use axum::{Router, routing::post};
 use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;
-use weft_api::http::{self, UnixServer};
 use weft_plugin::{Client, PluginAddress};
 
 use super::{
@@ -26,22 +25,14 @@ const RELEASE_CALLS: [&str; 6] = [
     "/IpamDriver.ReleasePool",
 ];
 
-/// Serves the plugin socket until `stop`, while the engine removes Weft's networks. The calls change no state, because the node has
-/// deleted it already.
-pub async fn serve_releases(server: UnixServer, stop: CancellationToken) {
-    http::serve_without_fallbacks(server, release_calls(), stop).await;
-}
-
-/// As [`serve_releases`], and also ends at [`request_handover`].
+/// As [`release_calls`], and cancels `requested` at [`request_handover`].
 #[doc(hidden)]
-pub async fn serve_until_handover(server: UnixServer, stop: CancellationToken) {
-    let requested = stop.clone();
+pub fn handover_calls(requested: CancellationToken) -> Router {
     let hand_over = move || {
         requested.cancel();
         std::future::ready(PluginResponse(Empty {}))
     };
-    let calls = release_calls().route(HANDOVER_CALL, post(hand_over));
-    http::serve_without_fallbacks(server, calls, stop).await;
+    release_calls().route(HANDOVER_CALL, post(hand_over))
 }
 
 /// Asks the process of a former member to close its plugin socket. Returns `false` if another program has the socket.
@@ -51,7 +42,9 @@ pub async fn request_handover(socket: &Path) -> bool {
     client.post::<IgnoredAny>(HANDOVER_CALL, &()).await.is_ok()
 }
 
-fn release_calls() -> Router {
+/// Returns the calls with which the engine removes Weft's networks.
+#[doc(hidden)]
+pub fn release_calls() -> Router {
     let released = || post(async || PluginResponse(Empty {}));
     let calls = RELEASE_CALLS
         .into_iter()

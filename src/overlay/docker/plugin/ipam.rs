@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, net::IpAddr};
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weft_api::{http::types::Failure, null_as_default};
-use weft_controller::ControllerError;
-use weft_core::allocator::AllocatorError;
-use weft_core::model::{Family, NetworkRecord, Prefix};
+use weft_controller::{ControllerError, Failure};
+use weft_core::{
+    allocator::AllocatorError,
+    model::{Family, NetworkRecord, Prefix},
+};
+use weft_plugin::null_as_default;
 
 use super::{
     HandlerState,
@@ -20,7 +22,7 @@ use super::{
         ADDRESS_SPACE, PoolId, network_and_gateway, network_by_options, network_by_pool, subnet_of,
     },
 };
-use crate::docker::definition::NETWORK_OPTION;
+use crate::definition::NETWORK_OPTION;
 
 /// Option with the purpose of an address, and its value for a gateway.
 const PURPOSE: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");

@@ -2,7 +2,7 @@
 //!
 //! Before Docker 29, a request for an address does not name the container, so [`StartingContainers`] searches it among the stopped ones.
 //!
-//! [`StartingContainers`]: crate::docker::engine::StartingContainers
+//! [`StartingContainers`]: crate::engine::StartingContainers
 //!
 //! With these older engines, containers that start at the same time, as at a boot, may exchange their addresses.
 
@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use weft_core::model::{Family, Name, NetworkId, Prefix};
 
 use super::{HandlerState, call::PluginCallError};
-use crate::docker::engine::{ContainerFiles, StartingContainer};
+use crate::engine::{ContainerFiles, StartingContainer};
 
 /// Number of stopped containers that are checked, those that stopped last. The others get any address.
 const STOPPED_MAX: usize = 64;

@@ -1,7 +1,7 @@
 //! Server of the Docker plugin protocols: Weft is a network driver and an IPAM driver of the engine.
 //!
 //! Each Docker network belongs to a Weft network: the one that the option `weft.network` names, or else the one of the same name.
-//! [`engine`](crate::docker::engine) creates whichever of the two is missing. This node answers a call from its own state. It
+//! [`engine`](crate::engine) creates whichever of the two is missing. This node answers a call from its own state. It
 //! asks the leader only for a new network, a new address block and an address outside its blocks. Methods that the protocols do not
 //! define get status 404, which the engine distinguishes from an error.
 //!
@@ -24,19 +24,16 @@ use axum::{
     routing::post,
 };
 use serde::Serialize;
-use tokio_util::sync::CancellationToken;
 
-pub use self::former_member::serve_releases;
 #[doc(hidden)]
 pub use self::{
-    former_member::{request_handover, serve_until_handover},
-    starting_node::serve_refusals,
+    former_member::{handover_calls, release_calls, request_handover},
+    starting_node::refused_calls,
 };
-use weft_api::http::{self, UnixServer};
 use weft_controller::Controller;
 
 use self::{call::PluginResponse, offers::OfferLocks, pool::UnusedPools};
-use crate::docker::{
+use crate::{
     creations::Creations,
     engine::{ChangeNotifier, StartingContainers},
 };
@@ -50,19 +47,6 @@ struct HandlerState {
     starting: StartingContainers,
     unused_pools: UnusedPools,
     offer_locks: OfferLocks,
-}
-
-/// Serves the plugin socket until `stop`, then completes current calls within a time limit and removes the socket.
-///
-/// `changes` is notified of each endpoint that is created or joined. `starting` finds the containers that the engine is
-/// starting.
-pub async fn serve(
-    server: UnixServer,
-    controller: Controller,
-    (changes, starting): (ChangeNotifier, StartingContainers),
-    stop: CancellationToken,
-) {
-    http::serve_without_fallbacks(server, router(controller, changes, starting), stop).await;
 }
 
 /// Returns the routes of the plugin socket. Handlers parse the body themselves, because the engine sends no content type, and omits

@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weft_api::null_as_default;
 use weft_controller::{ControllerError, EngineEndpoint, Sandbox};
 use weft_core::model::{EndpointId, Family, Name, NetworkId, Prefix, is_internal};
 use weft_driver::bridge_options;
+use weft_plugin::null_as_default;
 
 use super::{
     HandlerState,
@@ -19,7 +19,7 @@ use super::{
     new_network,
     pool::{ADDRESS_SPACE, network_by_options, subnet_of},
 };
-use crate::docker::{
+use crate::{
     definition::{
         MAC_OPTION, RESERVED_OPTION, added_options, check_options, describe_difference,
         interface_prefix, needs_encryption,

@@ -2,7 +2,7 @@
 //!
 //! Everything that does not depend on the name is checked here, so that `docker network create` itself fails.
 //!
-//! [`Creations`]: crate::docker::creations::Creations
+//! [`Creations`]: crate::creations::Creations
 
 use std::{cmp::Reverse, net::IpAddr, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
     call::PluginCallError,
     pool::{network_by_pool, network_by_subnet},
 };
-use crate::docker::definition::{
+use crate::definition::{
     DEFINITION_OPTION, NetworkDefinition, TextOptions, added_options, network_options,
 };
 

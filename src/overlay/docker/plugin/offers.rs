@@ -23,7 +23,7 @@ use super::{
     new_network::{ADOPTED_WITHIN, CHECK_EVERY, networks_in_creation, parse_subnet},
     pool::{PoolId, network_by_subnet, other_pools},
 };
-use crate::docker::{
+use crate::{
     definition::project_of,
     engine::{FollowerRequest, overlap},
 };
@@ -196,7 +196,10 @@ async fn check_chosen(
         Some(error) if must_stay => return Err(error),
         Some(_) => {}
     }
-    controller.networks.free_subnet_of_compose(asked).await?;
+    controller
+        .unused_networks
+        .free_subnet_of_compose(asked)
+        .await?;
     conflict(controller.context.network_list().await?).map_or(Ok(()), Err)
 }
 

@@ -15,7 +15,7 @@ use weft_controller::{Controller, ControllerError};
 use weft_core::model::{Family, NetworkId, NetworkRecord, Prefix, Subnet};
 
 use super::{HandlerState, call::PluginCallError, new_network};
-use crate::docker::definition::NETWORK_OPTION;
+use crate::definition::NETWORK_OPTION;
 
 /// Address space of all pools: the local one, which an engine outside a swarm uses.
 pub(super) const ADDRESS_SPACE: &str = "weft-local";

@@ -456,8 +456,10 @@ async fn update_sets_the_mtu_and_its_removal_restores_that_of_the_underlay() {
 async fn driver_without_support_for_updates_rejects_them() {
     let changed = network_with(&[("mtu", "1400")]);
 
-    let checked = crate::Null.check_update(&network(), &changed.options).await;
-    let applied = crate::Null.update_network(&changed).await;
+    let checked = weft_driver::Null
+        .check_update(&network(), &changed.options)
+        .await;
+    let applied = weft_driver::Null.update_network(&changed).await;
 
     assert!(matches!(checked, Err(DriverError::Option { .. })));
     assert!(matches!(applied, Err(DriverError::Refused { .. })));
@@ -477,7 +479,11 @@ async fn update_that_the_network_cannot_follow_is_rejected() {
         before.subnets[0].gateway = "fd00::1".parse().unwrap();
         let checked = driver.check_update(&before, &after).await;
         let checked = checked.and_then(|()| {
-            crate::NetworkAllocator::check_update(&crate::Agreed::OVERLAY, &before, &after)
+            weft_driver::NetworkAllocator::check_update(
+                &weft_driver::Agreed::OVERLAY,
+                &before,
+                &after,
+            )
         });
         checked.map_or_else(|error| error.to_string(), |()| "accepted".to_owned())
     };

@@ -206,6 +206,7 @@ fn describe(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::diagnosis::Diagnosis;
 
     #[test]
     fn one_blocked_node_among_many_is_one_finding() {

@@ -83,6 +83,7 @@ pub fn differing_entries<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::NetworkId;
     use crate::{
         model::{Hlc, Key, Value},
         netdb::EntryView,

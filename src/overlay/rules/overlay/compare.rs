@@ -113,6 +113,7 @@ mod tests {
     use std::{collections::BTreeSet, net::IpAddr};
 
     use super::*;
+    use crate::model::EndpointRecord;
     use crate::model::{EndpointId, Mac, Name, NetworkId, Prefix, Vni, Vtep};
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests of the desired state after events.
 
+use std::net::Ipv6Addr;
+
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;

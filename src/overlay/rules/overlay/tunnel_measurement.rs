@@ -174,6 +174,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::model::NodeId;
 
     const FAST: Option<Duration> = Some(Duration::from_millis(1));
 

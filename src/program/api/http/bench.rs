@@ -1,13 +1,10 @@
 //! `POST /v1/bench`: runs a benchmark. It ends when the client closes the connection.
 
 use axum::{Json, extract::State};
+use weft_cluster::{Code, Failure};
 use weft_controller::{BenchError, Controller};
 
-use super::{
-    error::{Code, Failure},
-    extract::Body,
-    route_table::Routes,
-};
+use super::{extract::Body, route_table::Routes};
 
 pub use weft_controller::{
     BENCH_NETWORK, BenchDetails, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun,

@@ -11,11 +11,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-
-use super::error::{Code, Failure};
-
-/// Maximum length of a request body, in bytes: more than a value of 64 KiB in base64. A longer one gets the error `too_large`.
-pub(super) const BODY_MAX: usize = 1024 * 1024;
+use weft_cluster::{BODY_MAX, Code, Failure, too_large};
 
 /// Runs the handler with the complete body.
 pub(super) async fn read_first(request: Request, next: Next) -> Response {
@@ -39,11 +35,4 @@ async fn read(body: Body) -> Result<Body, Failure> {
             Err(Failure::new(Code::BadRequest, message))
         }
     }
-}
-
-/// Returns the error for a body above [`BODY_MAX`].
-pub(super) fn too_large() -> Failure {
-    let message =
-        format!("the body of the request is too long: at most {BODY_MAX} bytes are allowed");
-    Failure::new(Code::TooLarge, message)
 }

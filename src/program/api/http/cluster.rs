@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::{Code, Failure};
+use weft_controller as controller;
 use weft_controller::{
-    self as controller, AllocatorSettings, AllocatorStartError, Controller, VoterReason,
-    VoterReport, VotersReport, VotersWait,
+    AllocatorSettings, Controller, VoterReason, VoterReport, VotersReport, VotersWait,
 };
 use weft_core::{
     ipam::DefaultPools,
@@ -16,7 +17,6 @@ use weft_core::{
 
 use super::{
     blob::Blob,
-    error::{Code, Failure},
     extract::{Body, QueryString},
     pools::{DefaultPool, to_default_pools},
     route_table::Routes,
@@ -200,7 +200,7 @@ pub(super) fn routes() -> Routes {
         .get("/cluster/backup", backup, "Get backup")
 }
 
-pub(super) async fn start_allocator(
+async fn start_allocator(
     State(controller): State<Controller>,
     Body(requested): Body<StartAllocator>,
 ) -> Result<Json<StartedAllocator>, Failure> {
@@ -212,25 +212,13 @@ pub(super) async fn start_allocator(
         pools,
         is_encrypted: requested.encrypted,
     };
-    let started = controller
-        .allocator_start
-        .start(settings, requested.force)
-        .await;
-    let started = started.map_err(|error| {
-        let code = match error {
-            AllocatorStartError::Controller(error) => return error.into(),
-            AllocatorStartError::NoDisk => Code::Invalid,
-            AllocatorStartError::Unanswered(_) => Code::NotReady,
-            AllocatorStartError::OtherSettings => Code::Founded,
-            AllocatorStartError::NoLeader => Code::NoLeader,
-        };
-        Failure::new(code, error.to_string())
-    })?;
+    let start = &controller.cluster.allocator_start;
+    let started = start.start(settings, requested.force).await?;
     Ok(Json(StartedAllocator { started }))
 }
 
 async fn backup(State(controller): State<Controller>) -> Result<Json<ClusterBackup>, Failure> {
-    let backup = controller.restores.backup().await?;
+    let backup = controller.cluster.restores.backup().await?;
     let state = backup.raft.state();
     Ok(Json(ClusterBackup {
         members: state.members().len(),

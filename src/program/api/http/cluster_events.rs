@@ -4,6 +4,7 @@ use axum::{extract::State, response::sse::Event};
 use futures_util::stream;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::Failure;
 use weft_controller::{ClusterChange, EndpointView};
 use weft_core::{
     model::{EndpointId, Name, NetworkId},
@@ -13,7 +14,6 @@ use weft_core::{
 use weft_rules::services::reservations::is_reservation;
 
 use super::{
-    error::Failure,
     event_source::EventSourceQuery,
     extract::QueryString,
     responses::Events,

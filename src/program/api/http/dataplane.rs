@@ -3,12 +3,13 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::Failure;
 use weft_controller::Controller;
 use weft_core::model::{Name, NetworkId, NetworkRecord};
 use weft_driver::{DataplaneView, Reconciled};
 use weft_rules::overlay::{ComparedItem, StateItemKind};
 
-use super::{error::Failure, extract::PathParams, route_table::Routes};
+use super::{extract::PathParams, route_table::Routes};
 
 pub use weft_controller::{DataplaneReadiness, DataplaneStatus};
 
@@ -123,7 +124,7 @@ async fn compare(
     let mut views = controller.drivers.dataplane(network).await?;
     for (network, view) in &mut views {
         view.compared
-            .extend(controller.compare_features(network.id).await?);
+            .extend(controller.cluster.features.compare(network.id).await?);
     }
     Ok(Json(views.into_iter().map(show).collect()))
 }

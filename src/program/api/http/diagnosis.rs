@@ -3,12 +3,12 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::{Code, Failure};
 use weft_core::model::Port;
 use weft_rules::diagnosis::trace::SourceError;
 
 use super::{
     cluster_events,
-    error::{Code, Failure},
     extract::QueryString,
     route_table::Routes,
     routes::{Api, JsonResult},

@@ -1,6 +1,7 @@
 //! Routes of endpoints and their handlers.
 
 use axum::{Json, extract::State, response::NoContent};
+use weft_cluster::{Code, Failure};
 use weft_controller::{
     ControllerError, DrainedEndpoint, EndpointRequest, PodmanReport, SandboxRequest, UpdateEndpoint,
 };
@@ -8,7 +9,6 @@ use weft_driver::SandboxPlace;
 
 use super::{
     drivers as show,
-    error::{Code, Failure},
     extract::{Body, PathParams, QueryString},
     responses::Created,
     route_table::Routes,
@@ -188,9 +188,9 @@ async fn report_podman(
         );
         return Err(Failure::new(Code::Invalid, message));
     }
-    let endpoints = &api.controller.endpoints;
-    endpoints
-        .report_podman(&network, &endpoint, &report)
+    api.controller
+        .podman
+        .report(&network, &endpoint, &report)
         .await?;
     Ok(NoContent)
 }

@@ -19,12 +19,9 @@ use futures_util::{Stream, StreamExt, stream};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
+use weft_cluster::{Code, Failure};
 
-use super::{
-    error::{Code, Failure},
-    responses::KEEP_ALIVE_EVERY,
-    routes::last_seen,
-};
+use super::{responses::KEEP_ALIVE_EVERY, routes::last_seen};
 
 /// Pause between two attempts to start a watch on a node that is not ready.
 const RETRY_AFTER: Duration = Duration::from_millis(500);

@@ -3,20 +3,14 @@
 use axum::{
     Json, Router,
     body::Bytes,
-    extract::{
-        FromRequest, FromRequestParts, Path, Query, Request,
-        rejection::{JsonRejection, PathRejection, QueryRejection},
-    },
+    extract::{FromRequest, FromRequestParts, Path, Query, Request, rejection::JsonRejection},
     http::{Method, Uri, request::Parts},
 };
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
+use weft_cluster::{Code, Failure};
 
-use super::{
-    body::too_large,
-    error::{Code, Failure},
-    integers,
-};
+use super::integers;
 
 /// A JSON body.
 pub(crate) struct Body<T>(pub(crate) T);
@@ -64,31 +58,6 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathPar
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
         let Path(path) = Path::<T>::from_request_parts(parts, state).await?;
         Ok(Self(path))
-    }
-}
-
-impl From<JsonRejection> for Failure {
-    fn from(rejection: JsonRejection) -> Self {
-        if rejection.status() == Code::TooLarge.status() {
-            return too_large();
-        }
-        Self::new(Code::BadRequest, rejection.body_text())
-    }
-}
-
-impl From<QueryRejection> for Failure {
-    fn from(rejection: QueryRejection) -> Self {
-        Self::new(Code::BadRequest, rejection.body_text())
-    }
-}
-
-impl From<PathRejection> for Failure {
-    fn from(rejection: PathRejection) -> Self {
-        // Users of the command line have typed no URL.
-        Self::new(
-            Code::BadRequest,
-            rejection.body_text().replace("Invalid URL: ", ""),
-        )
     }
 }
 

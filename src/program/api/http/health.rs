@@ -3,6 +3,7 @@
 use axum::{Json, extract::State, response::NoContent};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_cluster::basic_obstacles;
 
 use super::{
     extract::QueryString,
@@ -29,11 +30,7 @@ impl Status {
         let not_ready = |text: &str| Failure::new(Code::NotReady, text);
         let mut obstacles =
             Vec::from_iter((!self.ready).then(|| not_ready("the node is starting")));
-        if self.lacks_leader() {
-            let text = "the cluster has no leader, so it admits no node with a token, and allocates no networks and addresses";
-            obstacles.push(Failure::new(Code::NoLeader, text));
-        }
-        obstacles.extend(self.disk.full.then(|| not_ready("the disk is full")));
+        obstacles.extend(basic_obstacles(self.lacks_leader(), self.disk.full));
         obstacles.extend(self.problems.iter().map(|problem| not_ready(problem)));
         let of_engine = self.docker.iter().flat_map(|docker| &docker.problems);
         obstacles.extend(of_engine.map(|problem| Failure::new(Code::NotInEffect, problem)));
@@ -73,9 +70,9 @@ pub(super) async fn status(
 pub(super) async fn checked_status(api: &Api) -> Result<Status, Failure> {
     let controller = &api.controller;
     let (leader, tunnels, ()) = tokio::try_join!(
-        controller.check_leader(),
+        controller.cluster.health.check_leader(),
         controller.check_tunnels(),
-        controller.drivers.check_new_plugins()
+        controller.cluster.plugins.check_new_plugins()
     )?;
     let mut status = api.show_status().await?;
     status.problems.extend(leader.into_iter().chain(tunnels));
@@ -92,7 +89,7 @@ pub(super) async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure
         obstacles.retain(|obstacle| obstacle.code != Code::NoLeader);
     } else if status.ready
         && !status.lacks_leader()
-        && let Some(problem) = api.controller.check_leader().await?
+        && let Some(problem) = api.controller.cluster.health.check_leader().await?
     {
         return Err(Failure::new(Code::NoLeader, problem));
     }

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::Failure;
 use weft_controller::{Controller, NamedMember};
 use weft_core::{
     membership::{self, MemberStatus as CoreState, MembershipConfig, Profile, TUNABLES},
@@ -12,7 +13,6 @@ use weft_core::{
 };
 
 use super::{
-    error::Failure,
     extract::{Body, PathParams},
     route_table::Routes,
     transitions::{self, Transition},

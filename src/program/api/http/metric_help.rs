@@ -1,4 +1,4 @@
-//! HELP texts of the metrics of the allocator and of the container network.
+//! HELP texts of the metrics of the container network.
 
 use metrics::{describe_counter, describe_gauge};
 
@@ -7,18 +7,9 @@ use metrics::{describe_counter, describe_gauge};
 pub(super) const HELP: &[(&str, &str)] = &[
     ("node", "Former name of weft_node_info."),
     ("ready", "1 if the endpoints of this node are published."),
-    ("disk_full", "1 if the disk of the data directory is full."),
-    ("certificate_expiry_timestamp_seconds", "Time at which the certificate of this node expires."),
-    ("endpoints", "Endpoints of this node."),
     ("members_away", "Members whose daemon is down while their endpoints answer."),
     ("path_info", "The kind of the path to a member: direct, tunnel, punched, relayed or missing; always 1."),
     ("stale_endpoints", "Endpoints of members without a daemon for which this node keeps routes and names."),
-    ("has_allocator", "0 in a cluster with a secret until its allocator is started. It then has no leader, and no metrics of Raft."),
-    ("has_leader", "1 if this node knows a leader."),
-    ("leads", "1 if this node is the leader."),
-    ("raft_term", "Current Raft term. Frequent changes mean frequent elections."),
-    ("raft_applied", "Index of the last applied Raft log entry."),
-    ("raft_voters", "Number of voters."),
     ("networks", "Networks by the state of their setup on this node."),
     ("networks_sync", "Networks by the sync state of their entries."),
     ("ipam_addresses", "Addresses of a subnet: capacity, leased and in use."),
@@ -39,9 +30,16 @@ pub(super) const HELP: &[(&str, &str)] = &[
         the daemon could answer), message_size (a message was too long or had too many records)."),
 ];
 
+/// Returns the texts of all floors.
+pub(super) fn all() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    HELP.iter()
+        .chain(weft_cluster::METRIC_HELP)
+        .chain(weft_agent::metrics::HELP)
+}
+
 /// Passes all texts to the current recorder.
 pub(super) fn describe() {
-    for &(name, text) in HELP.iter().chain(weft_agent::metrics::HELP) {
+    for &(name, text) in all() {
         if name.ends_with("_total") {
             describe_counter!(format!("weft_{name}"), text);
         } else {

@@ -14,8 +14,6 @@ pub mod diagnosis;
 mod drivers;
 pub mod encryption;
 mod endpoints;
-mod error;
-mod error_codes;
 mod event_source;
 pub(super) mod extract;
 mod health;
@@ -23,7 +21,6 @@ mod integers;
 pub mod ipam;
 mod light;
 mod lingering;
-mod local;
 pub mod members;
 mod metric_help;
 mod metrics;
@@ -33,6 +30,7 @@ pub mod paths;
 pub mod policy;
 pub mod pools;
 mod progress;
+mod reports;
 mod responses;
 mod route_help;
 mod route_table;
@@ -50,16 +48,16 @@ mod unix_server;
 mod views;
 
 pub use blob::Base64Error;
-pub use error::Exit;
 #[doc(hidden)]
 pub use extract::with_fallbacks;
 #[doc(hidden)]
 pub use light::light_routes;
 #[doc(hidden)]
-pub use local::LocalApi;
+pub use reports::NodeReports;
 pub use routes::{metrics_routes, routes};
 #[doc(hidden)]
 pub use tcp_server::TcpServer;
 #[doc(hidden)]
 pub use unix_server::serve_without_fallbacks;
 pub use unix_server::{SocketPolicy, UnixServer, UnixServerError, serve};
+pub use weft_cluster::Exit;

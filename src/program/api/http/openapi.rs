@@ -3,9 +3,9 @@
 use axum::{Json, extract::State, http::HeaderMap, response::NoContent};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
+use weft_cluster::{ErrorBody, Failure};
 
 use super::{
-    error::{ErrorBody, Failure},
     extract::{Body, PathParams, QueryString},
     parameters::{ParameterNames, fields},
     responses::{Created, Events, Exposition, JsonObject, LargeJson},

@@ -17,8 +17,7 @@ use percent_encoding::percent_decode_str;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::IgnoredAny;
 use serde_json::Value;
-
-use super::error::{Code, Failure};
+use weft_cluster::{Code, Failure};
 
 /// The query parameters and the fields of the bodies of all routes.
 static KNOWN: LazyLock<BTreeSet<String>> = LazyLock::new(|| {

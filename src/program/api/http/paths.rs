@@ -6,12 +6,12 @@ use axum::{Json, extract::State};
 use metrics::gauge;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::{Failure, refusal_code};
 use weft_controller::{AddMemberError, AddedMember, Controller};
 use weft_core::paths::{NatKind, PathKind, PathsView};
-use weft_transport::join::{InviteError, JoinRefusal};
+use weft_transport::join::InviteError;
 
 use super::{
-    error::Failure,
     extract::Body,
     members::{Member, MemberState, member},
     route_table::Routes,
@@ -187,7 +187,7 @@ async fn add(
     Body(requested): Body<AddMember>,
 ) -> Result<Json<AddedMember>, Failure> {
     let addresses = &requested.addresses[..requested.addresses.len().min(ADDRESSES_MAX)];
-    let error = match Box::pin(controller.add_member(addresses)).await {
+    let error = match Box::pin(controller.cluster.add_member(addresses)).await {
         Ok(added) => return Ok(Json(added)),
         Err(AddMemberError::Controller(error)) => return Err(error.into()),
         Err(error) => error,
@@ -199,18 +199,4 @@ async fn add(
         AddMemberError::Invitation(_) | AddMemberError::Controller(_) => Code::Failed,
     };
     Err(Failure::new(code, error.to_string()))
-}
-
-/// Returns the code of a refused join.
-#[doc(hidden)]
-pub fn refusal_code(refusal: &JoinRefusal) -> Code {
-    match refusal {
-        JoinRefusal::WrongToken => Code::WrongToken,
-        JoinRefusal::NameTaken { .. } | JoinRefusal::NotDown { .. } | JoinRefusal::IdTaken => {
-            Code::NameTaken
-        }
-        JoinRefusal::NoLeader => Code::NoLeader,
-        JoinRefusal::Busy => Code::Busy,
-        JoinRefusal::Version { .. } | JoinRefusal::Malformed { .. } => Code::Failed,
-    }
 }

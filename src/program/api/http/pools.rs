@@ -5,13 +5,14 @@ use std::str::FromStr;
 use axum::{Json, extract::State, response::NoContent};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::Failure;
 use weft_controller::Controller;
 use weft_core::{
     ipam::{AddressSpaceName, DefaultPools, SubnetPool},
     model::Prefix,
 };
 
-use super::{error::Failure, extract::Body, route_table::Routes};
+use super::{extract::Body, route_table::Routes};
 
 pub use weft_controller::PoolInUse;
 

@@ -13,8 +13,7 @@ use axum::{
 use futures_util::Stream;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
-
-use super::error::{Code, Failure};
+use weft_cluster::{Code, Failure};
 
 /// Interval at which an idle watch sends a comment.
 pub(super) const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(15);

@@ -11,14 +11,14 @@ use axum::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+use weft_cluster::{Code, Failure, LeaveError};
 use weft_controller::{Controller, ControllerError, EndpointView};
-use weft_core::model::{LimitError, driver_name};
+use weft_core::model::driver_name;
 use weft_rules::services::hosts::HOSTS_OPTION;
 use weft_transport::streams::Tls;
 
 use super::{
     cluster, drivers as show,
-    error::{Code, Failure},
     extract::{Body, PathParams, QueryString},
     health,
     ipam::Pool,
@@ -187,7 +187,7 @@ async fn network_create(
 ) -> Result<Created<Network>, Failure> {
     let network = api
         .controller
-        .networks
+        .unused_networks
         .create_replacing_unused(requested)
         .await?;
     if network.options.contains_key(HOSTS_OPTION) {
@@ -288,16 +288,6 @@ async fn plugin_inspect(
     Ok(Json(show::plugin(found)))
 }
 
-impl From<LimitError> for Failure {
-    fn from(error: LimitError) -> Self {
-        let code = match error {
-            LimitError::TooLarge { .. } => Code::TooLarge,
-            LimitError::Empty { .. } | LimitError::Character { .. } => Code::Invalid,
-        };
-        Self::new(code, error.to_string())
-    }
-}
-
 /// Header that clients of server-sent events send when they reconnect (WHATWG HTML §9.2.3). It overrides `from` in the URI.
 const LAST_EVENT_ID: &str = "last-event-id";
 
@@ -351,60 +341,26 @@ async fn show_token(api: &Api, rotate: bool) -> JsonResult<Token> {
     Ok(Json(Token { token }))
 }
 
-pub(super) async fn leave(
-    State(api): State<Api>,
-    Body(requested): Body<Leave>,
-) -> JsonResult<Left> {
-    let attempt = api.controller.trust.removal.begin_leave().await;
-    let status = api.show_status().await?;
-    let others = (status.members.alive + status.members.suspect).saturating_sub(1);
-    let is_registered = api.is_registered().await?;
-    if !requested.force && others == 0 && is_registered {
-        let message = match status.members.down {
-            0 => {
-                "this is the last live member, so the cluster would no longer exist: to leave anyway, use --force"
-            }
-            _ => {
-                "this is the last live member that this node knows; the others are down or unreachable, and would not learn of it: retry later, or use --force and then `weft node rm` on another node"
-            }
+async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResult<Left> {
+    let cluster = &api.controller.cluster;
+    let left = cluster.request_leave(requested.force).await.map_err(|error| {
+        let remedy = match error {
+            LeaveError::LastMember => ": to leave anyway, use --force",
+            LeaveError::OthersDown => ", or use --force and then `weft node rm` on another node",
+            LeaveError::VotersDown | LeaveError::VoteNeeded(_) => ", or use --force, which can leave the cluster without a leader",
+            LeaveError::NoSuccessor => ", or use --force, after which the cluster has no leader until a backup is restored",
+            LeaveError::NoLeader => ", or use --force, which leaves the node's name reserved",
+            LeaveError::Failed(_) => "",
         };
-        return Err(Failure::new(Code::LastMember, message));
-    }
-    let has_successor = api.controller.members.has_other_candidate().await?;
-    if !requested.force && !has_successor && status.raft.voters.contains(&status.node) {
-        let message = if status.raft.voters.len() > 1 {
-            "this node has a vote, and the other voters are down: start them first, or use --force, which can leave the cluster without a leader"
-        } else {
-            "this node has a vote, and no other live member has a data directory: add one first, or use --force, after which the cluster has no leader until a backup is restored"
-        };
-        return Err(Failure::new(Code::LastMember, message));
-    }
-    // The release of the vote waits for a leader.
-    let needs_release = has_successor
-        && others > 0
-        && is_registered
-        && (status.leader.is_some() || !requested.force);
-    if needs_release
-        && let Err(needed) = api.controller.members.release_vote().await
-        && !requested.force
-    {
-        if !api.controller.members.has_quorum().await {
-            let message = "the cluster has no leader to confirm the removal: retry later, or use --force, which leaves the node's name reserved";
-            return Err(Failure::new(Code::NoLeader, message));
-        }
-        let message =
-            format!("{needed}, or use --force, which can leave the cluster without a leader");
-        return Err(Failure::new(Code::NotReady, message));
-    }
-    let is_removed = api
-        .controller
-        .leave_with_guard(attempt, requested.force)
-        .await?;
+        let mut failure = Failure::from(error);
+        failure.message += remedy;
+        failure
+    })?;
     Ok(Json(Left {
-        cluster: status.cluster,
-        node: status.node,
-        remaining: others,
-        name_in_use: others + status.members.down > 0 && !is_removed,
+        cluster: cluster.parts.cluster,
+        node: cluster.parts.node,
+        remaining: left.remaining,
+        name_in_use: left.is_name_in_use,
     }))
 }
 
@@ -421,7 +377,7 @@ pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failur
     let text = metrics::render(
         &api.show_status().await?,
         &pools,
-        &api.controller.drivers.plugin_faults(),
+        &api.controller.cluster.plugins.plugin_faults(),
         &denials,
         &ready_backends,
         &paths,

@@ -3,9 +3,9 @@
 use axum::{Json, extract::State, response::NoContent};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_cluster::Failure;
 
 use super::{
-    error::Failure,
     extract::{Body, PathParams, QueryString},
     responses::{Created, JsonObject},
     route_table::Routes,

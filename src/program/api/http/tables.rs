@@ -13,10 +13,10 @@ use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use weft_agent::tables::{KeyRange, PutOptions, Tables};
+use weft_cluster::{Code, Failure};
 use weft_core::model::{Key, TableName, Value};
 
 use super::{
-    error::{Code, Failure},
     extract::{Body, PathParams, QueryString},
     responses::{Events, LargeJson},
     route_table::Routes,

@@ -3,10 +3,10 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_cluster::Failure;
 use weft_controller::Controller;
 
 use super::{
-    error::Failure,
     extract::{Body, PathParams, QueryString},
     route_table::Routes,
 };

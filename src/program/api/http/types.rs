@@ -18,13 +18,13 @@ use super::encryption::EncryptionStatus;
 pub use super::blob::Blob;
 pub use super::dataplane::{DataplaneReadiness, DataplaneStatus};
 pub use super::drivers::{EndpointDetail, ExplainedEntry, PluginInfo, PluginState};
-pub use super::error::{Code, ErrorBody, Failure};
 pub use super::members::{Member, MemberCounts, MemberState};
 pub use super::progress::{
     Applied, AppliedOn, LaggingMember, LeftEndpoint, ListedNetwork, LogPosition, SyncCounts,
     SyncState, WaitQuery,
 };
 pub use super::trust::Certificate;
+pub use weft_cluster::{Code, ErrorBody, Failure};
 pub use weft_controller::{
     CreateIpam, CreateNetwork, Disk, DockerEngine, DriverInfo as Driver, DriverKind, EndpointState,
     OutdatedNode, Sandbox, Setup, SubnetRequest as CreateSubnet, TableSummary as Table,

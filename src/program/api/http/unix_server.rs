@@ -22,6 +22,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use weft_lifecycle::{DaemonError, resource_error};
 
 use super::{body, event_source, extract, lingering::LingeringStream};
 
@@ -225,6 +226,13 @@ fn group_id(groups: &str, name: &str) -> Option<u32> {
         (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok())
     };
     groups.lines().find_map(named)?
+}
+
+impl From<UnixServerError> for DaemonError {
+    fn from(error: UnixServerError) -> Self {
+        let in_use = matches!(error, UnixServerError::InUse { .. });
+        resource_error(in_use, anyhow::Error::from(error))
+    }
 }
 
 /// Serves the control API until `stop`. Open requests then have a short time to finish, and the socket is removed.

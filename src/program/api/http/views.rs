@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use weft_cluster::{Code, Failure};
 use weft_controller::{EndpointView, NamedMember, NetworkView, StatusView};
 use weft_core::{
     model::{Name, NetworkId, NetworkRecord, NodeId},
@@ -11,9 +12,7 @@ use weft_core::{
 use weft_transport::streams::StreamStats;
 
 use super::{
-    counters, encryption,
-    error::{Code, Failure},
-    members,
+    counters, encryption, members,
     types::{
         Blob, Change, ChangeKind, ClockStatus, Endpoint, Entry, NetworkCounts, NetworkDetail,
         RaftSummary, Setup, Status, SyncCounts, SyncState,

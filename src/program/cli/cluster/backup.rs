@@ -10,7 +10,7 @@ use anyhow::ensure;
 use serde::Serialize;
 use weft_api::client::Client;
 use weft_controller::Backup;
-use weft_daemon::founding::write_secret;
+use weft_daemon::write_secret;
 
 use crate::{
     error::CliError,

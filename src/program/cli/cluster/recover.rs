@@ -93,7 +93,7 @@ pub(super) async fn restore(
     let unusable = |error| CliError::Usage(format!("cannot restore {}: {error:#}", file.display()));
     let backup = backup::read(file).map_err(unusable)?;
     let age = Duration::from_millis(clock::wall().0.saturating_sub(backup.header.made.0));
-    let life = founding::certificate_lifetime(&config);
+    let life = config.member_settings().lifetimes.certificate;
     let former = (backup.header.node, backup.header.name.clone());
     let former_members = backup.header.members.clone();
     let (found, identity, members) = recovery::successor(backup, life).map_err(unusable)?;

@@ -90,9 +90,8 @@ fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> std::
 }
 
 /// Replacements from a path below `weft::`, or a target of an earlier release, to the target in the log. They apply in this order.
-const RENAMED_TARGETS: [(&str, &str); 7] = [
+const RENAMED_TARGETS: [(&str, &str); 6] = [
     ("weft::", "weft_"),
-    ("weft_docker", "weft_containers::docker"),
     ("weft_runtimes", "weft_containers"),
     ("weft_runtime", "weft_transport"),
     ("weft_resolver", "weft_lookup"),
@@ -101,8 +100,27 @@ const RENAMED_TARGETS: [(&str, &str); 7] = [
 ];
 
 /// Targets of an earlier release, each with the target that has a part of its messages now.
-const DIVIDED_TARGETS: [(&str, &str); 8] = [
+const DIVIDED_TARGETS: &[(&str, &str)] = &[
+    ("weft_api::http::error_codes", "weft_cluster::error::codes"),
+    ("weft_containers::docker", "weft_docker"),
     ("weft_core", "weft_protocol"),
+    ("weft_driver", "weft_drivers"),
+    ("weft_controller", "weft_cluster"),
+    ("weft_controller::cluster", "weft_cluster::calls"),
+    ("weft_controller::endpoints", "weft_controller::engines"),
+    ("weft_controller::endpoints", "weft_controller::sandboxes"),
+    (
+        "weft_controller::feature::reconciler",
+        "weft_controller::reconciler",
+    ),
+    (
+        "weft_controller::networks::routes",
+        "weft_controller::routes",
+    ),
+    (
+        "weft_controller::networks::unused",
+        "weft_controller::engines::unused_networks",
+    ),
     ("weft_controller::context::faults", "weft_agent::faults"),
     (
         "weft_controller::context::pending_removals",
@@ -110,6 +128,7 @@ const DIVIDED_TARGETS: [(&str, &str); 8] = [
     ),
     ("weft_controller::members", "weft_agent::members"),
     ("weft_controller::tables", "weft_agent::tables"),
+    ("weft_daemon", "weft_lifecycle"),
     ("weft_daemon::address", "weft_agent::address"),
     (
         "weft_daemon::known_members",
@@ -176,7 +195,15 @@ mod tests {
             ("err", "error"),
             ("debug, weft::dns = warning", "debug,weft_dns=warn"),
             ("weft=debug", "weft=debug"),
-            ("weft::docker=debug", "weft_containers::docker=debug"),
+            ("weft::docker=debug", "weft_docker=debug"),
+            (
+                "weft_containers::docker::engine=debug",
+                "weft_containers::docker::engine=debug,weft_docker::engine=debug",
+            ),
+            (
+                "weft::driver::remote=debug",
+                "weft_driver::remote=debug,weft_drivers::remote=debug",
+            ),
             ("weft::runtimes::cni=debug", "weft_containers::cni=debug"),
             (
                 "weft::core::netdb=debug",
@@ -184,11 +211,11 @@ mod tests {
             ),
             (
                 "weft_daemon=off",
-                "weft_daemon=off,weft_agent::address=off,weft_agent::search::known_members=off,weft_agent::search=off",
+                "weft_daemon=off,weft_lifecycle=off,weft_agent::address=off,weft_agent::search::known_members=off,weft_agent::search=off",
             ),
             (
                 "weft_controller::context=debug",
-                "weft_controller::context=debug,weft_agent::faults=debug,weft_agent::tables::pending_removals=debug",
+                "weft_controller::context=debug,weft_cluster::context=debug,weft_agent::faults=debug,weft_agent::tables::pending_removals=debug",
             ),
             ("weft_runtime::join=trace", "weft_transport::join=trace"),
         ] {

@@ -7,11 +7,11 @@ mod api;
 mod dns;
 mod docker;
 mod files;
+mod member;
 mod membership;
 mod secret;
 mod setting;
 mod settings;
-mod text;
 mod wireguard;
 
 use std::{
@@ -41,7 +41,7 @@ pub use setting::{
 };
 #[doc(hidden)]
 pub use settings::Settings;
-pub use text::read_text;
+pub use weft_lifecycle::read_text;
 pub use wireguard::{RelayMode, WIREGUARD_PORT, WireguardMode};
 
 use weft_core::{
@@ -49,8 +49,7 @@ use weft_core::{
     model::{Label, LabelError, Labels, LimitError, Name},
     wire::versions::NEWEST,
 };
-
-use self::text::FILE_MAX;
+use weft_lifecycle::FILE_MAX;
 
 /// Default port of all protocols: "weft" on a phone keypad.
 pub const PORT: u16 = weft_agent::address::PORT;

@@ -1,8 +1,6 @@
 //! Carries out the [plan of the paths](weft_core::paths::PathPlan): the rules in the kernel, the peers of WireGuard, the listener
 //! inside the tunnels, and the file of addresses.
 
-pub(super) mod addresses;
-pub(super) mod first_contact;
 pub(super) mod public_addresses;
 
 use std::{
@@ -15,15 +13,14 @@ use std::{
 };
 
 use tokio::time::sleep;
-use weft_agent::address::Advertised;
 use weft_controller::{Faults, PeerReachability};
 use weft_core::{
-    membership::{MemberStatus, MemberUpdate},
     model::NodeId,
     paths::{PathPlan, PathSettings},
 };
 use weft_dataplane::{PathPorts, PathRules};
 use weft_drivers::Overlay;
+use weft_lifecycle::{StartingMember, addresses};
 use weft_transport::{Handle, Stopped, host_address::is_own, listen_in_tunnels};
 
 use crate::{
@@ -34,29 +31,6 @@ use crate::{
 /// Interval at which the rules are compared without a notification, and the delay after a failure.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-
-/// Returns what the previous run has left for the nodes that are still members.
-pub(super) fn earlier_plan(
-    socket: Option<&Path>,
-    data_dir: Option<&Path>,
-    remembered: &[MemberUpdate],
-) -> PathPlan {
-    let is_member = |node: &NodeId| is_remembered(remembered, *node);
-    let mut plan = socket
-        .map(|socket| PathRules::stored(&namespaces(socket)))
-        .unwrap_or_default();
-    plan.known_addresses = data_dir.map(addresses::read).unwrap_or_default();
-    plan.known_addresses.retain(|node, _| is_member(node));
-    plan.tunnels.retain(|node, _| is_member(node));
-    plan.relayed.retain(|pair| pair.nodes.iter().all(is_member));
-    plan
-}
-
-/// Returns whether a node was a member at the end of the previous run.
-pub(super) fn is_remembered(remembered: &[MemberUpdate], node: NodeId) -> bool {
-    let mut members = remembered.iter();
-    members.any(|member| member.identity.node == node && member.state != MemberStatus::Left)
-}
 
 /// The paths of a node that can use WireGuard.
 pub(super) struct PathKeeper {
@@ -75,11 +49,13 @@ impl PathKeeper {
     pub(super) async fn start(
         config: &Config,
         relay: RelayMode,
-        advertised: &Advertised,
-        earlier: PathPlan,
-        handle: &Handle,
+        node: &mut StartingMember,
         overlay: &Arc<Overlay>,
-    ) -> Result<Option<Self>, Stopped> {
+    ) -> anyhow::Result<Option<Self>> {
+        let earlier = std::mem::take(&mut node.earlier_paths);
+        let StartingMember {
+            handle, advertised, ..
+        } = node;
         let Some(encryption) = overlay.encryption() else {
             return Ok(None);
         };

@@ -7,7 +7,10 @@ mod tables;
 use std::{path::Path, time::Duration};
 
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 use weft_api::{
     client::{Client, ClientError, WatchStream},
     http::{
@@ -19,17 +22,20 @@ use weft_api::{
     },
 };
 use weft_core::model::Name;
-use weft_plugin::{self as plugin, PluginAddress};
+use weft_lifecycle::{MemberStart, member::LocalMember, start_threads};
+use weft_plugin as plugin;
+use weft_plugin::PluginAddress;
 use weft_transport::Sockets;
 
 use super::{
     ControlServer, Daemon, DaemonError, ExitReason, StartProgress, founding, listeners::Listeners,
-    member::LocalMember,
 };
-use crate::config::{
-    Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
+use crate::{
+    StartOptions,
+    config::{
+        Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
+    },
 };
-use crate::{StartOptions, start_threads};
 
 /// A node with its own directory.
 struct Node {
@@ -68,30 +74,36 @@ impl Node {
         )
         .await?;
         let sockets = Sockets::bind(config.listen)?;
-        let member = match LocalMember::find(&config, &store, &sockets, may_found, &progress).await
-        {
-            Ok(member) => member,
-            Err(error) => {
-                // The aborted task of the server removes the socket. Outside these tests, the process ends.
-                drop(listeners);
-                while socket.exists() {
-                    sleep(Duration::from_millis(1)).await;
+        let settings = config.member_settings();
+        let member =
+            match LocalMember::find(&settings, &store, &sockets, may_found, &progress).await {
+                Ok(member) => member,
+                Err(error) => {
+                    // The aborted task of the server removes the socket. Outside these tests, the process ends.
+                    drop(listeners);
+                    while socket.exists() {
+                        sleep(Duration::from_millis(1)).await;
+                    }
+                    return Err(error);
                 }
-                return Err(error);
-            }
-        };
-        let daemon = Box::pin(Daemon::start(
+            };
+        let start = MemberStart {
+            seeds: watch::Sender::new(settings.address.seeds.clone()),
+            settings,
             member,
-            false,
+            is_new: false,
             store,
             sockets,
+            threads: start_threads()?,
+            progress,
+        };
+        let daemon = Box::pin(Daemon::start(
+            start,
             listeners,
             &config,
-            StartOptions::new(start_threads()?),
-            &progress,
-        ))
-        .await?;
-        daemon.until_ready().await?;
+            StartOptions::default(),
+        ));
+        let daemon = daemon.await?.until_up(false).await?;
         Ok(Self {
             daemon,
             client: Client::new(socket),
@@ -409,7 +421,7 @@ async fn start_without_a_cluster_names_the_options() {
     let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
 
     let found = LocalMember::find(
-        &config,
+        &config.member_settings(),
         &store,
         &Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap(),
         false,

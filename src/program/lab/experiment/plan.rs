@@ -5,6 +5,7 @@ use std::{fmt, ops::RangeInclusive, path::PathBuf, time::Duration};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use toml::Spanned;
 use weft_api::http::bench::{BenchKind, BenchPlan};
+use weft_controller::check_bench_plan;
 use weft_dataplane::LinkFault;
 
 use super::{
@@ -407,7 +408,7 @@ impl Workload {
             .next();
         let checked = workload
             .bench_plan()
-            .map_or(Ok(()), |plan| plan.check(nodes));
+            .map_or(Ok(()), |plan| check_bench_plan(&plan, nodes));
         checked.map_err(|error| {
             TomlError::new(
                 given.map_or(type_span, Spanned::span),

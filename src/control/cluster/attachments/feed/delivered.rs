@@ -6,8 +6,7 @@ use weft_core::{
     model::{Key, NetworkId, NodeId, TableName, Value},
     netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
 };
-use weft_dataplane::defects;
-use weft_driver::TableEvent;
+use weft_driver::{TableEvent, defects};
 
 type Place = (TableName, Key);
 

@@ -13,6 +13,12 @@ use std::{
 
 use futures_util::future::join_all;
 use rand::{RngExt, seq::SliceRandom};
+use weft_cluster::{
+    Context, ControllerError,
+    calls::AskError,
+    context::{OVERLAY, local_store::LocalStore},
+    endpoints::properties::record,
+};
 use weft_core::{
     model::{EndpointId, EndpointRecord, NetworkRecord, NodeId, PortProtocol},
     tables::{ENDPOINTS, HOSTS},
@@ -34,12 +40,7 @@ use super::{
     probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
     sandboxes::{NoSandbox, OwnSandbox, ProbeSandboxes, ProbeTarget, SERVED_FOR, ServerAnswer},
 };
-use crate::{
-    Context, ControllerError, Policies, Service, Services,
-    cluster::AskError,
-    context::{OVERLAY, local_store::LocalStore},
-    endpoints::properties::record,
-};
+use crate::{Policies, Service, Services, dataplane::DataplaneSlot};
 
 /// For each pair of the budget, the number of own containers with a checked interface and name.
 const CONTAINERS_PER_PAIR: usize = 4;
@@ -75,6 +76,7 @@ struct ProbedContainer {
 /// Probes the connections within networks.
 pub(crate) struct ConnectionChecks {
     context: Context,
+    dataplane: DataplaneSlot,
     handle: Handle,
     store: LocalStore,
     services: Services,
@@ -94,6 +96,7 @@ impl ConnectionChecks {
     ) -> Arc<Self> {
         Arc::new(Self {
             context: inputs.context.clone(),
+            dataplane: inputs.dataplane.clone(),
             handle: inputs.parts.handle.clone(),
             store: LocalStore::new(&inputs.parts.store),
             services: inputs.services.clone(),
@@ -112,7 +115,7 @@ impl ConnectionChecks {
         pairs: usize,
     ) -> Result<FirstAttempts, ControllerError> {
         let mut all = FirstAttempts::default();
-        if pairs == 0 || self.context.dataplane().is_none() {
+        if pairs == 0 || self.dataplane.get().is_none() {
             return Ok(all);
         }
         let own = self.store.access(|store| store.endpoints()).await?;

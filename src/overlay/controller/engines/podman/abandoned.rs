@@ -3,24 +3,25 @@
 //! Podman has no garbage collection, and does not pass the list of its containers to plugins. Its endpoints are recognised by the path
 //! of their sandbox, which earlier releases have stored too.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
+use weft_cluster::{ControllerError, EndpointRequest};
 use weft_core::model::{EndpointId, EndpointRecord, NetworkRecord};
 use weft_store::{Store, StoreError};
 use weft_transport::{Backoff, RetryLog};
 
-use super::{Endpoints, sandboxes::is_sandbox_gone};
-use crate::{ControllerError, EndpointRequest};
+use super::PodmanEndpoints;
+use crate::sandboxes::stored::is_sandbox_gone;
 
 /// Time in which containers can start again with their endpoints, which needs no leader.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 /// First and maximum delay before a removal is repeated.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-impl Endpoints {
+impl PodmanEndpoints {
     /// Removes the abandoned endpoints that have the name or an address of a new one.
-    pub(super) async fn make_room_for(
-        &self,
+    pub(crate) async fn make_room_for(
+        self: &Arc<Self>,
         network: &NetworkRecord,
         new: &EndpointRequest,
     ) -> Result<(), ControllerError> {
@@ -34,7 +35,7 @@ impl Endpoints {
     }
 
     /// Removes the abandoned endpoints of an earlier run after some time. Does not end.
-    pub(crate) async fn expire_abandoned(&self, network: &NetworkRecord) {
+    pub(crate) async fn expire_abandoned(self: &Arc<Self>, network: &NetworkRecord) {
         let own = self.store.own_endpoints(network.id).await;
         if own.is_ok_and(|own| own.iter().any(|endpoint| !endpoint.joined)) {
             tokio::time::sleep(KEPT_FOR).await;
@@ -50,7 +51,7 @@ impl Endpoints {
     }
 
     async fn remove_abandoned(
-        &self,
+        self: &Arc<Self>,
         network: &NetworkRecord,
         select: impl Fn(&EndpointRecord) -> bool,
     ) -> Result<(), ControllerError> {
@@ -66,7 +67,7 @@ impl Endpoints {
     }
 
     /// Removes an endpoint if Podman has created its sandbox, and that is gone.
-    pub(super) async fn remove_if_abandoned(
+    pub(crate) async fn remove_if_abandoned(
         &self,
         network: &NetworkRecord,
         endpoint: EndpointId,
@@ -80,6 +81,7 @@ impl Endpoints {
             return Ok(());
         }
         match self
+            .endpoints
             .remove_locked(&mut leases, network, &endpoint.to_string())
             .await
         {

@@ -2,6 +2,7 @@
 //!
 //! The plugin reports once where Podman stores a container. One task compares the endpoints with that [storage] when it changes.
 
+mod abandoned;
 mod resolver;
 mod storage;
 
@@ -20,6 +21,15 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, sleep_until},
 };
+use weft_cluster::{
+    Cluster, Context, ControllerError,
+    context::{
+        faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
+        network_locks::NetworkLocks,
+    },
+    endpoints::{Endpoints, names::EndpointNames, properties},
+};
 use weft_core::{
     keys::{SERVICE, TRAEFIK_NAME},
     model::{DnsName, EndpointId, EndpointRecord, NetworkId, NetworkRecord, printable},
@@ -33,15 +43,7 @@ use weft_rules::{
 use weft_store::{Store, StoreError, StoredEndpoint};
 use weft_transport::{RetryLog, Stopped};
 
-use self::storage::ContainerLists;
-use super::{Endpoints, abandoned::is_of_podman, names::EndpointNames, properties};
-use crate::{
-    ControllerError,
-    context::{
-        faults::{FaultInputs, FaultSource, FoundFaults},
-        local_store::LocalStore,
-    },
-};
+use self::{abandoned::is_of_podman, storage::ContainerLists};
 
 /// Interval at which the storage is checked for changes, and a failed comparison is repeated.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -69,8 +71,12 @@ pub struct PodmanReport {
     pub lacks_public_names: bool,
 }
 
-/// Warns of the containers whose permissions would not follow a rename, or that resolve no public names.
-pub(super) struct PodmanNames {
+/// The endpoints of Podman. It warns of those whose permissions would not follow a rename, or that resolve no public names.
+#[doc(hidden)]
+pub struct PodmanEndpoints {
+    context: Context,
+    locks: Arc<NetworkLocks>,
+    endpoints: Endpoints,
     store: LocalStore,
     reported: Notify,
     /// Why names could not be read.
@@ -85,19 +91,34 @@ struct ListedNames {
     failures: BTreeMap<EndpointId, String>,
 }
 
-impl Endpoints {
+impl PodmanEndpoints {
+    pub(crate) fn new(cluster: &Cluster) -> Arc<Self> {
+        cluster.context.faults().register(Self {
+            context: cluster.context.clone(),
+            locks: cluster.locks.clone(),
+            endpoints: cluster.endpoints.clone(),
+            store: cluster.store.clone(),
+            reported: Notify::new(),
+            failures: watch::Sender::default(),
+        })
+    }
+
     /// Lets an endpoint follow the name of a Podman container.
-    #[doc(hidden)]
-    pub async fn report_podman(
-        &self,
+    pub async fn report(
+        self: &Arc<Self>,
         network: &str,
         endpoint: &str,
         report: &PodmanReport,
     ) -> Result<(), ControllerError> {
         let network = self.context.network(network).await?;
-        let id = self.own_endpoint(&network, endpoint).await?.record.id;
+        let id = self
+            .endpoints
+            .own_endpoint(&network, endpoint)
+            .await?
+            .record
+            .id;
         let json = serde_json::json!(report).to_string();
-        let podman = self.podman.clone();
+        let podman = self.clone();
         let stored = self.store.access(move |store| {
             store.put_podman_report(id, json.as_bytes())?;
             podman.reported.notify_one();
@@ -107,7 +128,7 @@ impl Endpoints {
     }
 
     /// Renames endpoints until the node stops. It has no timer while there is no Podman container.
-    pub(crate) async fn follow_podman_names(self) -> Result<(), Stopped> {
+    pub(crate) async fn follow_names(self: Arc<Self>) -> Result<(), Stopped> {
         let log = RetryLog::default();
         let mut next_complete = Instant::now();
         loop {
@@ -117,10 +138,10 @@ impl Endpoints {
             }
             match self.compare_podman_names(is_complete).await {
                 Ok(listed) if listed.lists.is_empty() && listed.failures.is_empty() => {
-                    self.podman.reported.notified().await;
+                    self.reported.notified().await;
                 }
                 Ok(listed) => tokio::select! {
-                    () = self.podman.reported.notified() => {}
+                    () = self.reported.notified() => {}
                     () = until_stale(listed.lists) => {}
                     () = sleep_until(next_complete) => {}
                 },
@@ -144,7 +165,7 @@ impl Endpoints {
     ) -> Result<ListedNames, ControllerError> {
         let read = move |store: &Store| ListedNames::read(store, is_complete);
         let listed = self.store.access(read).await?;
-        self.podman.failures.send_replace(listed.failures.clone());
+        self.failures.send_replace(listed.failures.clone());
         let mut outcome = Ok(());
         for (network, containers) in &listed.networks {
             let applied = self.apply_podman_names(*network, containers).await;
@@ -160,7 +181,7 @@ impl Endpoints {
     ) -> Result<(), ControllerError> {
         let record = self.context.network_by_id(network).await?;
         let all = Vec::from_iter(containers.iter().map(|(names, _)| names.clone()));
-        self.rename(network, all.clone()).await?;
+        self.endpoints.rename(network, all.clone()).await?;
         for (names, report) in containers {
             if let Some(mut stored) = self
                 .store
@@ -171,11 +192,13 @@ impl Endpoints {
                 let change = |endpoint: &mut StoredEndpoint| {
                     report.update_defaults(&record, endpoint);
                 };
-                self.change_entries(network, names.endpoint, change).await?;
+                self.endpoints
+                    .change_entries(network, names.endpoint, change)
+                    .await?;
             }
         }
         // A service that was named after its container has kept the former name as an alias until now.
-        self.rename(network, all).await.map(drop)
+        self.endpoints.rename(network, all).await.map(drop)
     }
 }
 
@@ -247,15 +270,7 @@ impl ListedNames {
     }
 }
 
-impl PodmanNames {
-    pub(super) fn new(store: LocalStore) -> Self {
-        Self {
-            store,
-            reported: Notify::new(),
-            failures: watch::Sender::default(),
-        }
-    }
-
+impl PodmanEndpoints {
     async fn warnings(&self, network: &NetworkRecord) -> Result<Vec<NodeFault>, ControllerError> {
         let mut endpoints = properties::joined_with(&self.store, network.id, POLICY).await?;
         // The report precedes the labels.
@@ -286,7 +301,7 @@ impl PodmanNames {
     }
 }
 
-impl FaultSource for PodmanNames {
+impl FaultSource for PodmanEndpoints {
     fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
         let found = async move {
             let mut faults = self.store.access(resolver::warnings).await?;

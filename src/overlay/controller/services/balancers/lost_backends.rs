@@ -23,7 +23,7 @@ use weft_core::{
 use weft_transport::{Stopped, WatcherEvent};
 
 use crate::{
-    feature::entries::until_synced,
+    reconciler::entries::until_synced,
     services::{KernelAccess, published::process::PortTargets},
 };
 

@@ -15,6 +15,14 @@ use tokio::{
     task::JoinSet,
     time::{MissedTickBehavior, interval},
 };
+use weft_cluster::{
+    Context,
+    context::{
+        faults::{FaultInputs, FaultSource, FoundFaults, known_faults, log_fault},
+        local_store::LocalStore,
+        tasks::TaskMonitor,
+    },
+};
 use weft_core::{
     model::{LabelsRecord, Name, NetworkId, NodeId, ServiceRecord},
     tables::{LABELS, NETWORKS, SERVICES},
@@ -37,17 +45,9 @@ use self::{
     rules::{BalancerRules, BalancerWarnings, COMPARE_EVERY},
 };
 use super::{KernelAccess, published::process::PortTargets};
-use crate::{
-    Context,
-    context::{
-        faults::{FaultInputs, FaultSource, FoundFaults, known_faults, log_fault},
-        local_store::LocalStore,
-        tasks::TaskMonitor,
-    },
-    feature::{
-        entries::{until_synced, watch_entries},
-        reconciler::Reconciler,
-    },
+use crate::reconciler::{
+    Reconciler,
+    entries::{until_synced, watch_entries},
 };
 
 /// Interval at which a failed removal is repeated.

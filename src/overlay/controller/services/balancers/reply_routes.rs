@@ -7,14 +7,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use weft_cluster::context::local_store::LocalStore;
 use weft_core::model::{EndpointId, Name, NetworkRecord, NodeId, PortProtocol, Subnet};
 use weft_dataplane::{DivertedReplies, OpenSandbox, ReplyRoutes, SandboxAttachment};
 use weft_rules::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     services::Balancer,
 };
-
-use crate::context::local_store::LocalStore;
 
 /// An endpoint and one of its addresses.
 type BackendAddress = (EndpointId, IpAddr);

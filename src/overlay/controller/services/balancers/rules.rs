@@ -11,6 +11,7 @@ use tokio::{
     sync::{Notify, watch},
     time::timeout,
 };
+use weft_cluster::{ServiceError, context::local_store::LocalStore};
 use weft_core::{
     model::{Name, NetworkId, NetworkRecord, NodeId},
     tables::NETWORKS,
@@ -24,9 +25,7 @@ use weft_transport::WatcherEvent;
 
 use super::reply_routes::RoutedSandboxes;
 use crate::{
-    ServiceError,
-    context::local_store::LocalStore,
-    feature::{entries::EntryKnowledge, reconciler::FeatureRules},
+    reconciler::{FeatureRules, entries::EntryKnowledge},
     services::{KernelAccess, published::process::PortTargets},
 };
 

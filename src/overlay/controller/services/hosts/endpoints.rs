@@ -2,6 +2,12 @@
 
 use std::{net::IpAddr, path::Path};
 
+use weft_cluster::{
+    Context, ControllerError, EndpointNames, EndpointRequest, Endpoints, SandboxRequest,
+    ServiceError,
+    context::local_store::LocalStore,
+    endpoints::properties::{record, set_record},
+};
 use weft_core::{
     model::{DnsName, EndpointId, HostRecord, Name, NetworkId, NetworkRecord},
     tables::HOSTS,
@@ -12,11 +18,7 @@ use weft_rules::services::hosts;
 use weft_store::StoredEndpoint;
 
 use crate::{
-    Context, ControllerError, EndpointNames, EndpointRequest, Endpoints, SandboxRequest,
-    ServiceError,
-    context::{host_guard::HostGuard, local_store::LocalStore},
-    endpoints::properties::{record, set_record},
-    networks::routes::overlapping_route,
+    dataplane::DataplaneSlot, routes::overlapping_route, sandboxes::host_guard::HostGuard,
 };
 
 /// The namespace of the daemon.
@@ -27,6 +29,7 @@ pub(super) struct HostEndpoints {
     store: LocalStore,
     endpoints: Endpoints,
     guard: HostGuard,
+    dataplane: DataplaneSlot,
 }
 
 impl HostEndpoints {
@@ -35,12 +38,14 @@ impl HostEndpoints {
         store: &LocalStore,
         endpoints: &Endpoints,
         guard: &HostGuard,
+        dataplane: &DataplaneSlot,
     ) -> Self {
         Self {
             context: context.clone(),
             store: store.clone(),
             endpoints: endpoints.clone(),
             guard: guard.clone(),
+            dataplane: dataplane.clone(),
         }
     }
 
@@ -140,7 +145,7 @@ impl HostEndpoints {
 
     /// Returns the MTU of the host's interface if it is not that of the network.
     pub(super) async fn changed_mtu(&self, network: &NetworkRecord) -> Option<u32> {
-        let dataplane = self.context.dataplane()?;
+        let dataplane = self.dataplane.get()?;
         let inside = Inspector::open(Some(dataplane.namespace(network.id).ok()??));
         let link = dataplane.link_name(network.id, self.id(network.id));
         let desired = inside.await.ok()?.mtu(&link).await?;

@@ -19,6 +19,12 @@ use tokio::{
     sync::{Mutex, Notify},
     time::{Instant, sleep},
 };
+use weft_cluster::{
+    Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
+    calls::requests::{PortAnswer, PortQuery},
+    context::{faults::FaultReporter, local_store::LocalStore},
+    endpoints::properties::record,
+};
 use weft_core::{
     model::{HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
     tables::{HOSTS, LABELS, NETWORKS, SERVICES},
@@ -48,19 +54,12 @@ use super::{
     define::retry_hint,
     published::{
         PREPARED_WITHIN, PublishedPorts,
-        guard::{PortAnswer, PortGuard, PortRefusal},
+        guard::{PortGuard, PortRefusal},
     },
 };
 use crate::{
-    Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
-    cluster::requests::PortQuery,
-    context::{
-        faults::FaultReporter,
-        host_guard::{HostGuard, kernel_error},
-        local_store::LocalStore,
-    },
-    endpoints::properties::record,
-    feature::entries::until_synced,
+    reconciler::entries::until_synced,
+    sandboxes::host_guard::{HostGuard, kernel_error},
 };
 
 /// How long the connections of the published ports of release 0.3.0 continue after an upgrade.
@@ -161,7 +160,7 @@ impl Hosts {
             context: context.clone(),
             store: store.clone(),
             members: members.clone(),
-            endpoints: HostEndpoints::new(context, store, endpoints, guard),
+            endpoints: HostEndpoints::new(context, store, endpoints, guard, &kernel.dataplane),
             balancers: balancers.clone(),
             ports: Arc::new(ports),
             has_ports: AtomicBool::new(false),

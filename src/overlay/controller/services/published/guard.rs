@@ -10,14 +10,11 @@ use std::{
 };
 
 use tokio::task::spawn_blocking;
+use weft_cluster::{ControllerError, context::local_store::LocalStore};
 use weft_core::model::{NetworkRecord, Port};
 use weft_rules::services::ports::PortPolicy;
 
 use super::port_users;
-use crate::{ControllerError, context::local_store::LocalStore};
-
-/// The ports of a [`PortQuery`](crate::cluster::requests::PortQuery) that the setting of the node allows, or why it cannot open one of them.
-pub(crate) type PortAnswer = Result<BTreeSet<Port>, String>;
 
 /// Why a port stays closed on this node.
 #[derive(Debug, thiserror::Error)]

@@ -18,6 +18,7 @@ use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     time::{Instant, sleep},
 };
+use weft_cluster::context::faults::FaultReporter;
 use weft_core::model::{Name, NetworkId, NetworkRecord, Port, Prefix, ServiceRecord};
 use weft_dataplane::listen_for_addresses;
 use weft_ports::{PortSocket, ProcessPlace, SocketKey, SocketTarget};
@@ -26,7 +27,6 @@ use weft_transport::Stopped;
 
 use self::process::{NetworkProcess, PortTargets, ProcessInput};
 use super::KernelAccess;
-use crate::context::faults::FaultReporter;
 
 /// Interval at which a process must show that it runs, and the same after a failure.
 const CHECK_EVERY: Duration = Duration::from_secs(5);

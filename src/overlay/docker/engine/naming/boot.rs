@@ -5,16 +5,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::sleep;
-use weft_controller::ControllerError;
+use weft_controller::{ControllerError, engines::own_labels::OwnLabels};
 
 use super::ContainerNaming;
-use crate::{
-    docker::engine::{
-        ContainerFiles, ReconcileError, endpoint_id,
-        engine_checks::EngineVersion,
-        listing::{EngineContainer, EngineNetwork, ListedEndpoint},
-    },
-    own_labels::OwnLabels,
+use crate::engine::{
+    ContainerFiles, ReconcileError, endpoint_id,
+    engine_checks::EngineVersion,
+    listing::{EngineContainer, EngineNetwork, ListedEndpoint},
 };
 
 /// Time limit of the first request to an engine. Then it is repeated.
@@ -24,7 +21,7 @@ const READ_EVERY: Duration = Duration::from_millis(100);
 
 impl ContainerNaming {
     /// Waits until the engine answers. Meanwhile, publishes the names and labels of the containers that it starts.
-    pub(in crate::docker::engine) async fn until_api_opens(
+    pub(in crate::engine) async fn until_api_opens(
         &mut self,
     ) -> Result<EngineVersion, ReconcileError> {
         let mut files = ContainerFiles::new(&self.engine.controller).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_core::model::UnixMillis;
 
 use super::ContainerNaming;
-use crate::docker::engine::{
+use crate::engine::{
     follow::ReconcileScope,
     listing::{Actor, EngineContainer, EngineEvent},
     new_endpoints::ConnectedEndpoint,
@@ -13,10 +13,7 @@ use crate::docker::engine::{
 
 impl ContainerNaming {
     /// Returns what to reconcile after an event.
-    pub(in crate::docker::engine) async fn handle_event(
-        &mut self,
-        event: EngineEvent,
-    ) -> ReconcileScope {
+    pub(in crate::engine) async fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
         let nothing = ReconcileScope::Networks(BTreeSet::new());
         match (event.kind.as_str(), event.action.as_str()) {
             // At `create`, because the engine does not answer while the container starts.

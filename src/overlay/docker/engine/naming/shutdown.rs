@@ -11,14 +11,14 @@ use tokio::{
 };
 
 use super::ContainerNaming;
-use crate::docker::engine::events::EventMessage;
+use crate::engine::events::EventMessage;
 
 /// The engine signals all containers at once. It does not exit while the stream is open, so this time is short.
 const SIGNALS_WITHIN: Duration = Duration::from_secs(2);
 
 impl ContainerNaming {
     /// Reports each container as unhealthy at its stop signal. Ends when all have had it.
-    pub(in crate::docker::engine) async fn follow_shutdown(
+    pub(in crate::engine) async fn follow_shutdown(
         &mut self,
         messages: &mut mpsc::Receiver<EventMessage>,
     ) {

@@ -9,7 +9,7 @@ use weft_dataplane::{GatewayLimits, GatewayUplink};
 use weft_rules::overlay::mtu_option;
 
 use super::{ContainerUplinks, UplinkError, open};
-use crate::docker::engine::{
+use crate::engine::{
     descriptions::EngineInventory,
     endpoint_id,
     listing::{EngineNetwork, GATEWAY_BRIDGE},
@@ -28,7 +28,7 @@ pub(super) struct ComparedGateway {
 }
 
 /// Completes the uplink in the sandbox of an endpoint without a request to the engine, which waits for the plugin meanwhile.
-pub(in crate::docker) async fn prepare_gateway(controller: &Controller, endpoint: EndpointId) {
+pub(crate) async fn prepare_gateway(controller: &Controller, endpoint: EndpointId) {
     let prepared = async {
         if let Some((sandbox, endpoints)) = controller.engine.sandbox_of(endpoint).await? {
             let uplink = desired(controller, GATEWAY_BRIDGE.to_owned(), &endpoints).await?;

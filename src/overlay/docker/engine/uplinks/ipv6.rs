@@ -14,7 +14,7 @@ use weft_dataplane::Ipv6Uplink;
 use weft_plugin::CallError;
 
 use super::{ContainerUplinks, UplinkError, open};
-use crate::docker::engine::{
+use crate::engine::{
     descriptions::EngineInventory,
     listing::{EngineNetwork, short_id},
 };
@@ -27,7 +27,7 @@ const GATEWAY: Ipv6Addr = Ipv6Addr::from_bits(SUBNET.addr().to_bits() + 1);
 const PORT_PREFIX: &str = "w6";
 
 /// Returns the name of the bridge in the engine.
-pub(in crate::docker) fn ipv6_bridge_name(driver: &str) -> String {
+pub(crate) fn ipv6_bridge_name(driver: &str) -> String {
     format!("{driver}-ipv6")
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn detach(sandbox: &str) -> io::Result<()> {
 
 impl ContainerUplinks {
     /// Attaches a container before its start. Before Docker 28, its sandbox does not exist yet, so only the bridge is created.
-    pub(in crate::docker::engine) async fn handle_request(
+    pub(in crate::engine) async fn handle_request(
         &self,
         known: &mut EngineInventory,
         network: &str,
@@ -59,7 +59,7 @@ impl ContainerUplinks {
     }
 
     /// Removes the uplinks of containers that have left their networks while no daemon ran. Returns whether that is complete.
-    pub(in crate::docker::engine) async fn prune(&mut self, known: &EngineInventory) -> bool {
+    pub(in crate::engine) async fn prune(&mut self, known: &EngineInventory) -> bool {
         let bridge = self
             .listed_ipv6_bridge(known)
             .and_then(EngineNetwork::bridge_interface);

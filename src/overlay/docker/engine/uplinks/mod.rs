@@ -19,9 +19,9 @@ use weft_core::model::{Mac, NetworkId};
 use weft_dataplane::{OpenSandbox, masquerade_tunnels};
 use weft_plugin::CallError;
 
-pub(in crate::docker) use self::{gateway::prepare_gateway, ipv6::ipv6_bridge_name};
+pub(crate) use self::{gateway::prepare_gateway, ipv6::ipv6_bridge_name};
 use super::{access::EngineAccess, descriptions::EngineInventory};
-use crate::docker::definition::{PREFIX_OPTION, interface_prefix};
+use crate::definition::{PREFIX_OPTION, interface_prefix};
 
 const UNSEEN_SANDBOXES: &str = "cannot isolate and complete the uplinks of containers, because the daemon does not see their network namespaces; if it runs in a container, mount /run/docker/netns there with the propagation rslave";
 

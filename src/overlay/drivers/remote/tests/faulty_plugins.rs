@@ -165,7 +165,7 @@ async fn plugin_crash_during_a_join_invalidates_only_its_driver() {
         .register("wire", Origin::Plugin, driver.clone())
         .unwrap();
     registry
-        .register("null", Origin::BuiltIn, Arc::new(crate::Null))
+        .register("null", Origin::BuiltIn, Arc::new(weft_driver::Null))
         .unwrap();
     plugin.react("Join", Reaction::Crash);
 
@@ -253,9 +253,9 @@ async fn calls_fail_immediately_after_three_timeouts() {
         .await
         .unwrap();
     plugin.react("EventNotify", Reaction::Hang);
-    let batch = crate::EventBatch {
+    let batch = weft_driver::EventBatch {
         network: NETWORK,
-        after: crate::Position {
+        after: weft_driver::Position {
             stream: 1,
             revision: 0,
         },

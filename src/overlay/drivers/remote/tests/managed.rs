@@ -52,9 +52,9 @@ async fn users_of_other_drivers_are_not_counted() {
     let plugin = Plugin::start(&[("Activate", r#"{"Implements":["NetworkDriver"]}"#)]);
     let engine = Plugin::start(&[("plugins", "[]")]);
     let registry = registry(&engine, &plugin);
-    let null = Arc::new(crate::Null);
+    let null = Arc::new(weft_driver::Null);
     registry
-        .register("null", crate::Origin::BuiltIn, null)
+        .register("null", weft_driver::Origin::BuiltIn, null)
         .unwrap();
 
     registry

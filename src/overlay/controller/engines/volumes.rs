@@ -12,7 +12,7 @@ const SYSTEM_DIRECTORIES: [&str; 7] = [
 /// A mount of a container, as Docker and Podman show it.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct ContainerMount {
+pub struct ContainerMount {
     #[serde(rename = "Type")]
     kind: String,
     source: PathBuf,
@@ -21,7 +21,7 @@ pub(super) struct ContainerMount {
 }
 
 /// Returns whether a container can write to a volume, or to a directory of the host.
-pub(super) fn has_state(mounts: &[ContainerMount]) -> bool {
+pub fn has_state(mounts: &[ContainerMount]) -> bool {
     // Settings and sockets have an extension. The path is not opened, because it may be on an absent file server.
     let is_data = |mount: &ContainerMount| {
         mount.source.extension().is_none()
