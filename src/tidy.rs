@@ -10,10 +10,11 @@ use std::{
 use weft_core::keys::{self, KeyPlace};
 
 /// The modules of `protocol`, in order. A module uses only modules before it, so there are no cycles.
-const PROTOCOL_MODULES: &str = "model wire membership netdb watch paths tables stale fault node";
+const PROTOCOL_MODULES: &str =
+    "model wire membership netdb watch paths tables stale fault front_end node";
 /// The same for `core` and `rules`.
 const CORE_MODULES: &str =
-    "keys model hosts ipam prevote overlay tables diagnosis policy allocator";
+    "keys phrases model hosts ipam prevote overlay tables diagnosis policy allocator";
 const RULES_MODULES: &str = "overlay services policy diagnosis";
 /// The same for `cluster`.
 const CLUSTER_MODULES: &str = "error view context calls changes plugin_checks members trust ipam addresses extension feature networks \

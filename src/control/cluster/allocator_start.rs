@@ -15,6 +15,7 @@ use weft_agent::search::SeedSearch;
 use weft_core::{
     allocator::{Action, AllocatorError},
     diagnosis::list,
+    front_end::FrontEnd,
     ipam::DefaultPools,
     membership::MemberStatus,
     model::{NetworkId, NodeId},
@@ -64,9 +65,7 @@ pub enum AllocatorStartError {
         "this node has no data directory, and the allocator needs one: start it on another member"
     )]
     NoDisk,
-    #[error(
-        "{0}, so the cluster may have an allocator that this node does not see: repeat this when all answer, or use --force if none of them has one"
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     Unanswered(String),
     #[error(
         "the cluster has an allocator already, with other settings: repeat this without them; `weft ipam pools` and `weft network encrypt` change them"
@@ -78,6 +77,22 @@ pub enum AllocatorStartError {
     NoLeader,
     #[error(transparent)]
     Controller(#[from] ControllerError),
+}
+
+impl AllocatorStartError {
+    /// Returns the text with the settings of a front end.
+    #[doc(hidden)]
+    pub fn text_for(&self, front: &FrontEnd) -> String {
+        match self {
+            Self::Unanswered(members) => format!(
+                "{members}, so the cluster may have an allocator that this node does not see: repeat this when all answer, or use {force_allocator} if none of them has one",
+                force_allocator = front.force_allocator
+            ),
+            Self::NoDisk | Self::OtherSettings | Self::NoLeader | Self::Controller(..) => {
+                self.to_string()
+            }
+        }
+    }
 }
 
 #[doc(hidden)]

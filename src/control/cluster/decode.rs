@@ -17,7 +17,7 @@ use weft_transport::{
 use crate::{
     calls::{
         queries::MemberQuery,
-        requests::{MemberRequest, PortAnswer, VoterReply},
+        requests::{EffectAnswer, MemberRequest, PortAnswer, VoterReply},
     },
     trust::{
         authority::{AuthoritiesReply, CaRotationReply},
@@ -79,7 +79,7 @@ pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -
                 round_trip::<TransferReply>(bytes),
                 round_trip::<VoterReply<StateComparison>>(bytes),
                 round_trip::<PortAnswer>(bytes),
-                round_trip::<Result<(), String>>(bytes),
+                round_trip::<EffectAnswer>(bytes),
             ]
         }
     };

@@ -14,10 +14,11 @@ pub mod ipam;
 pub mod keys;
 pub mod model;
 pub mod overlay;
+pub mod phrases;
 pub mod policy;
 pub mod prevote;
 pub mod tables;
 
 #[doc(hidden)]
 pub use weft_protocol::paths;
-pub use weft_protocol::{membership, netdb, node, stale, watch, wire};
+pub use weft_protocol::{front_end, membership, netdb, node, stale, watch, wire};

@@ -14,6 +14,7 @@ use futures_util::future::{self, BoxFuture};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+use weft_core::phrases::BEFORE_OPTION;
 
 use super::{DataplaneError, DataplaneHealth, DataplaneView, EncryptionView, TunnelRequest};
 use crate::core::{
@@ -230,7 +231,7 @@ pub enum DriverError {
     #[error("the driver has a different endpoint with id {0}")]
     EndpointExists(EndpointId),
     /// Invalid value of a network option.
-    #[error("option {option}={value}: {expected}")]
+    #[error("{BEFORE_OPTION}{option}={value}: {expected}")]
     Option {
         /// The name of the option.
         option: String,

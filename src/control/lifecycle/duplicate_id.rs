@@ -25,6 +25,7 @@ use weft_agent::{
 };
 use weft_cluster::{Code, Failure, Faults, ask_for_containers, is_removal_error};
 use weft_core::{
+    front_end::FrontEnd,
     model::{Boot, NodeId, nearest_first},
     node::decode_member_list,
 };
@@ -70,6 +71,7 @@ pub(super) async fn reject(
     dialer: &Dialer,
     advertised: &Advertised,
     others: &[(NodeId, SocketAddr)],
+    front: &FrontEnd,
 ) -> Result<Option<KnownIdentity>, DaemonError> {
     let node = dialer.tls().node();
     let identity_in = |reply: &[u8]| {
@@ -89,7 +91,7 @@ pub(super) async fn reject(
     };
     let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_node(*addr);
     let at_former = join_all(advertised.former.filter(elsewhere).map(answer));
-    let (replies, at_former) = tokio::join!(ask_members(dialer, &members), at_former);
+    let (replies, at_former) = tokio::join!(ask_members(dialer, &members, front), at_former);
     let replies = replies?;
     let is_answered = !replies.is_empty();
     let identities = replies.iter().filter_map(|reply| identity_in(reply));
@@ -107,12 +109,13 @@ pub(super) async fn reject(
     let at_reported = join_all(new.map(answer).collect::<Vec<_>>()).await;
     let Some(addr) = at_former.into_iter().chain(at_reported).flatten().next() else {
         if let Some(left) = left.filter(|_| is_answered && !advertised.may_be_translated()) {
-            reject_if_containers_run(dialer, &members, left).await?;
+            reject_if_containers_run(dialer, &members, left, front).await?;
         }
         return Ok(is_answered.then_some(KnownIdentity { boot }));
     };
     let message = format!(
-        "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty --data-dir"
+        "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty {}",
+        front.data_dir
     );
     Err(Failure::new(Code::NameTaken, message).into())
 }
@@ -121,6 +124,7 @@ pub(super) async fn reject(
 async fn ask_members(
     dialer: &Dialer,
     members: &[(NodeId, SocketAddr)],
+    front: &FrontEnd,
 ) -> Result<Vec<Bytes>, DaemonError> {
     let (first, others) = members.split_at(members.len().min(ASKED_FIRST));
     let ask = |&(member, addr): &(NodeId, SocketAddr)| ask(dialer, member, addr);
@@ -137,7 +141,7 @@ async fn ask_members(
             // Further answers could only show a removal, and a member that has just crashed would delay the start.
             Some(Ok(reply)) if dialer.tls().has_shared_secret() => return Ok(vec![reply]),
             Some(Ok(reply)) => replies.push(reply),
-            Some(Err(error)) if is_removal_error(&error) => return Err(removed()),
+            Some(Err(error)) if is_removal_error(&error) => return Err(removed(front)),
             Some(Err(_no_answer)) => {}
             None => match others.take() {
                 Some(others) if replies.is_empty() => pending.extend(others.iter().map(ask)),
@@ -153,6 +157,7 @@ async fn reject_if_containers_run(
     dialer: &Dialer,
     members: &[(NodeId, SocketAddr)],
     left: SocketAddr,
+    front: &FrontEnd,
 ) -> Result<(), DaemonError> {
     let are_running = async || {
         let asked = members
@@ -175,8 +180,9 @@ async fn reject_if_containers_run(
         return Ok(());
     }
     let message = format!(
-        "the containers of this node run at {}, where its daemon is away; if the data directory was copied, stop that host, or join with an empty --data-dir",
-        left.ip()
+        "the containers of this node run at {}, where its daemon is away; if the data directory was copied, stop that host, or join with an empty {}",
+        left.ip(),
+        front.data_dir
     );
     Err(Failure::new(Code::NameTaken, message).into())
 }
@@ -224,7 +230,11 @@ impl PendingCheck {
                 .nodes_in_reach(&log, turn)
                 .await
                 .map_err(anyhow::Error::from)?;
-            if !found.is_empty() && reject(&dialer, &search.advertised, &found).await?.is_some() {
+            if !found.is_empty()
+                && reject(&dialer, &search.advertised, &found, search.host.front_end())
+                    .await?
+                    .is_some()
+            {
                 break;
             }
             sleep(SEARCH_EVERY).await;

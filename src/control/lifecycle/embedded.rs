@@ -58,7 +58,7 @@ pub struct Embedding {
 pub struct EmbeddedStart<'a> {
     pub embedding: &'a Embedding,
     pub progress: StartProgress,
-    settings: &'a MemberSettings,
+    pub settings: &'a MemberSettings,
     store: Store,
     sockets: Sockets,
     threads: Arc<ProtocolThreads>,
@@ -144,7 +144,7 @@ impl EmbeddedStart<'_> {
         let registry = embedding.registry(Arc::new(overlay))?;
         let cluster =
             Cluster::without_containers(node.dependencies(registry, &[NO_CONTAINERS_CAPABILITY]));
-        node.check_certificate(&cluster).await?;
+        node.prepare(&cluster).await?;
         let _no_tunnels = node.serve_streams(&cluster);
         Ok((
             node.run(&cluster, |log, stop| cluster.clone().run(log, stop)),
@@ -181,7 +181,7 @@ impl Embedding {
         // A wrong name must be refused before the node becomes a member.
         self.registry(Arc::new(Null))?;
         let store = if self.has_data_dir {
-            founding::open(&settings.data_dir).await?
+            founding::open_for(&settings.data_dir, settings.front_end()).await?
         } else {
             Store::in_memory()?
         };
@@ -291,7 +291,8 @@ impl EmbeddedRuns {
         threads: Arc<ProtocolThreads>,
         is_restart: bool,
     ) -> Result<Started, DaemonError> {
-        let sockets = Sockets::bind(self.settings.listen)?;
+        let sockets = Sockets::bind(self.settings.listen)
+            .map_err(|error| DaemonError::of_port(error, self.settings.front_end()))?;
         self.settings.listen.set_port(sockets.addr.port());
         let is_new = self.store.identity()?.is_none();
         let joins = self.embedding.joins(&self.settings);

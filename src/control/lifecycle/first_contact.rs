@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 use weft_cluster::{Cluster, Code, Failure};
 use weft_core::{
+    front_end::FrontEnd,
     model::Name,
     paths::{PATHS_CAPABILITY, PathKind, PathsView},
     tables::CAPABILITIES,
@@ -25,8 +26,14 @@ const CHECKS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_
 /// Number of seeds that are asked at once, because one may have just failed.
 const ASKED_MAX: usize = 2;
 
-/// What a node behind NAT can do if it has no WireGuard.
-pub(crate) const WITHOUT_TUNNEL: &str = "it cannot use a tunnel: set --advertise to an address at which the members reach it, such as a published port, or run the daemon as root, with the kernel data plane, and with WireGuard or /dev/net/tun";
+/// Returns what a node behind NAT can do if it has no WireGuard.
+pub(crate) fn without_tunnel(front: &FrontEnd) -> String {
+    format!(
+        "it cannot use a tunnel: set {} to an address at which the members reach it, such as a published port{}",
+        front.advertise,
+        front.for_daemon(", or run the daemon as root, with the kernel data plane, and with WireGuard or /dev/net/tun")
+    )
+}
 
 /// Waits until the members reach this node. Returns the error if it is behind NAT, and cannot use a tunnel.
 pub(crate) async fn until_connected(
@@ -137,7 +144,7 @@ async fn obstacle(
         return Ok(None);
     }
     if !has_wireguard {
-        return Ok(Some(WITHOUT_TUNNEL.to_owned()));
+        return Ok(Some(without_tunnel(cluster.context.agent().front_end())));
     }
     let paths = handle.paths().await?;
     let is_unsupported = paths

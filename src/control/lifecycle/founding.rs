@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use weft_core::{
     allocator::{Action, Secret, TokenSecret},
+    front_end::FrontEnd,
     model::{ClusterId, Name, NodeId},
     wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
@@ -26,9 +27,15 @@ pub(crate) const VOTERS: usize = 3;
 
 /// Opens the data file on a blocking thread.
 pub async fn open(directory: &Path) -> Result<Store, DaemonError> {
+    open_for(directory, FrontEnd::PROGRAM).await
+}
+
+pub(crate) async fn open_for(directory: &Path, front: &FrontEnd) -> Result<Store, DaemonError> {
     let directory = directory.to_owned();
     let opened = tokio::task::spawn_blocking(move || Store::open(&directory)).await;
-    Ok(opened.map_err(anyhow::Error::from)??)
+    opened
+        .map_err(anyhow::Error::from)?
+        .map_err(|error| DaemonError::of_store(error, front))
 }
 
 /// Initialises a cluster with this node as its only member. The identity is written last, so an interrupted initialisation

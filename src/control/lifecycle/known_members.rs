@@ -9,7 +9,7 @@ use weft_agent::{
     tables::Reply,
 };
 use weft_cluster::{Code, Failure};
-use weft_core::{membership::MemberUpdate, model::NodeId, wire::codec};
+use weft_core::{front_end::FrontEnd, membership::MemberUpdate, model::NodeId, wire::codec};
 use weft_store::{Store, StoreError};
 use weft_transport::Handle;
 
@@ -54,8 +54,11 @@ pub(super) async fn restore(
 }
 
 /// Returns the error of a node that was removed from the cluster.
-pub(super) fn removed() -> DaemonError {
-    let message = "this node was removed from the cluster; to join again, choose another --data-dir, or empty this one";
+pub(super) fn removed(front: &FrontEnd) -> DaemonError {
+    let message = format!(
+        "this node was removed from the cluster; to join again, choose another {}, or empty this one",
+        front.data_dir
+    );
     Failure::new(Code::Removed, message).into()
 }
 

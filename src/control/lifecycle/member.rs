@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use weft_agent::{address::OwnAddress, search};
 use weft_cluster::{Code, Failure, refusal_code};
 use weft_core::{
+    front_end::FrontEnd,
     membership::MemberUpdate,
     model::NodeId,
     wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
@@ -28,7 +29,7 @@ use weft_transport::{
 use zeroize::Zeroizing;
 
 use crate::{
-    DaemonError, MemberSettings, StartProgress, addresses, first_contact::WITHOUT_TUNNEL, founding,
+    DaemonError, MemberSettings, StartProgress, addresses, first_contact::without_tunnel, founding,
     last_error, read_text,
 };
 
@@ -202,7 +203,7 @@ impl StoredIdentity {
                 tracing::warn!(%error, "the certificate has expired and could not be renewed");
                 Ok(self.identity)
             }
-            Err(error) => Err(refused(&error)),
+            Err(error) => Err(refused(&error, settings)),
         }
     }
 }
@@ -252,8 +253,9 @@ fn token_to_join_again(
 }
 
 fn foreign_token(settings: &MemberSettings, identity: &NodeIdentity) -> DaemonError {
+    let FrontEnd { join, data_dir, .. } = settings.front_end();
     let message = format!(
-        "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA. To stay in this cluster, remove the settings `token` and `join`, or pass --join and the token that `weft token` shows on a member. To join the other one, start without them and run `weft leave` first, or choose another --data-dir",
+        "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA. To stay in this cluster, remove the settings `token` and `join`, or pass {join} and the token that `weft token` shows on a member. To join the other one, start without them and run `weft leave` first, or choose another {data_dir}",
         settings.data_dir.display(),
         identity.cluster
     );
@@ -334,7 +336,7 @@ async fn join_through(
             "no --join: waiting until a member runs `weft node add` with the address of this host"
         );
         let joined = join::until_invited(&sockets.tcp, &newcomer, &token, &log).await;
-        joined.map_err(|error| refused(&error))?
+        joined.map_err(|error| refused(&error, settings))?
     } else {
         let admission = join_seeds(settings, &newcomer, &token, progress).await?;
         if let Some(data_dir) = store.directory() {
@@ -393,10 +395,13 @@ async fn join_seeds(
             }
             // The cause that the member names would not help a node that has no tunnels itself.
             Err(JoinError::Refused(refusal)) if refusal.is_behind_nat() && !settings.may_tunnel => {
-                let message = format!("this host is behind NAT, and {WITHOUT_TUNNEL}");
+                let message = format!(
+                    "this host is behind NAT, and {}",
+                    without_tunnel(settings.front_end())
+                );
                 return Err(Failure::new(refusal_code(&refusal), message).into());
             }
-            Err(error) => return Err(refused(&error)),
+            Err(error) => return Err(refused(&error, settings)),
         }
     }
 }
@@ -438,7 +443,7 @@ fn joined_as(
     Ok(identity)
 }
 
-fn refused(error: &JoinError) -> DaemonError {
+fn refused(error: &JoinError, settings: &MemberSettings) -> DaemonError {
     let code = match error {
         JoinError::Refused(refusal) => refusal_code(refusal),
         JoinError::ForeignSeed { .. } => Code::WrongToken,
@@ -448,7 +453,7 @@ fn refused(error: &JoinError) -> DaemonError {
         | JoinError::Trust(_)
         | JoinError::GaveUp { .. } => Code::Failed,
     };
-    Failure::new(code, error.to_string()).into()
+    Failure::new(code, error.text_for(settings.front_end())).into()
 }
 
 /// Returns the addresses of the seeds: see [`search::resolve`].

@@ -306,10 +306,11 @@ impl RunningMember {
         {
             tracing::debug!(%error, "cannot leave the cluster: the other members remove this node");
         }
+        let front = self.cluster.context.agent().front_end();
         if ended == ExitReason::Removed {
             last_error::record(
                 self.cluster.parts.store.directory(),
-                &known_members::removed(),
+                &known_members::removed(front),
             );
         } else if ended == ExitReason::Left && self.cluster.parts.tls.has_shared_secret() {
             last_error::write(
@@ -336,7 +337,7 @@ impl RunningMember {
             ExitReason::Removed => {
                 // A cluster that is restored from an earlier backup would accept this node.
                 store.add_removed_nodes(&[node])?;
-                Err(known_members::removed())
+                Err(known_members::removed(front))
             }
         }
     }

@@ -90,8 +90,9 @@ fn check_cluster(
 
 fn other_cluster(settings: &MemberSettings, cluster: &str) -> DaemonError {
     let message = format!(
-        "{} belongs to {cluster}, or choose another --data-dir",
-        settings.data_dir.display()
+        "{} belongs to {cluster}, or choose another {}",
+        settings.data_dir.display(),
+        settings.front_end().data_dir
     );
     Failure::new(Code::Founded, message).into()
 }

@@ -12,6 +12,7 @@ use weft_agent::{
 };
 use weft_cluster::Lifetimes;
 use weft_core::{
+    front_end::FrontEnd,
     membership::{MembershipConfig, Profile},
     model::{Labels, Name},
     netdb::GossipSettings,
@@ -67,5 +68,10 @@ impl MemberSettings {
             wire_version: NEWEST,
             may_tunnel: false,
         }
+    }
+
+    /// Returns how remedies name these settings.
+    pub fn front_end(&self) -> &'static FrontEnd {
+        self.address.host.front_end()
     }
 }

@@ -235,11 +235,11 @@ impl MemberStart {
             .begin("asking the other members whether its id is in use");
         let known = tokio::select! {
             biased;
-            checked = duplicate_id::reject(dialer, advertised, &others) => checked?,
+            checked = duplicate_id::reject(dialer, advertised, &others, self.settings.front_end()) => checked?,
             never = known_members::close_connections(&self.sockets.tcp) => match never {},
         };
         if self.store.removed_nodes()?.contains(&node) {
-            return Err(known_members::removed());
+            return Err(known_members::removed(self.settings.front_end()));
         }
         Ok(known.or(is_alone.then_some(KnownIdentity { boot: None })))
     }
@@ -266,8 +266,15 @@ impl StartingMember {
         }
     }
 
-    /// Fails if the certificate has expired, and the node cannot get a new one.
-    pub async fn check_certificate(&self, cluster: &Cluster) -> Result<(), DaemonError> {
+    /// Passes the settings to the cluster. Fails if the certificate has expired, and the node cannot get a new one.
+    pub async fn prepare(&self, cluster: &Cluster) -> Result<(), DaemonError> {
+        cluster
+            .context
+            .agent()
+            .set_front_end(self.settings.front_end());
+        if self.settings.replace {
+            cluster.restores.replace_namesake();
+        }
         self.progress
             .begin("checking its certificate against the time of the other members");
         if let Err(expired) =
@@ -290,9 +297,6 @@ impl StartingMember {
         &mut self,
         cluster: &Cluster,
     ) -> impl FnOnce(std::net::TcpListener) -> io::Result<()> + use<> {
-        if self.settings.replace {
-            cluster.restores.replace_namesake();
-        }
         let handler = Arc::new(CallDispatcher {
             handler: Arc::new(cluster.clone()),
             main: tokio::runtime::Handle::current(),
@@ -372,7 +376,8 @@ async fn reject_expired_certificate(
     }
     let since = Duration::from_secs((now.0 - validity.until.0) / 1000);
     let message = format!(
-        "this node's certificate expired {since:?} ago; if the clock of this host is right, start the node with --join HOST:PORT --token TOKEN (`weft token` on a member shows the token); it keeps its identity"
+        "this node's certificate expired {since:?} ago; if the clock of this host is right, start the node with {} (`weft token` on a member shows the token); it keeps its identity",
+        cluster.context.agent().front_end().join_with_token
     );
     Err(Failure::new(Code::CertificateExpired, message).into())
 }

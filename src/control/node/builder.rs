@@ -237,7 +237,7 @@ impl NodeBuilder {
         let run: RunNode = Box::new(|state, stop| {
             Box::pin(async move {
                 let ended = embedding.run(settings, &state, &stop).await;
-                ended.map_err(|error| of_daemon(error).without_flags())
+                ended.map_err(of_daemon)
             })
         });
         Ok(weft_gossip::Node::start_with(run, seeds, convert))

@@ -148,9 +148,7 @@ impl Node {
     /// [`Unavailable`](crate::ErrorKind::Unavailable) while a seed or a member with a data directory does not answer. That node may
     /// have an allocator, and the nodes of two allocators stay apart. [`Invalid`](crate::ErrorKind::Invalid) without a data directory.
     pub async fn start_allocator(&self) -> Result<(), Error> {
-        self.request_allocator(false)
-            .await
-            .map_err(Error::without_flags)
+        self.request_allocator(false).await
     }
 
     /// As [`Self::start_allocator`], also if seeds or members do not answer.
@@ -241,7 +239,10 @@ impl Node {
                 .allocator_start
                 .start(AllocatorSettings::default(), force)
                 .await;
-            Ok(started.map(drop).map_err(Failure::from)?)
+            Ok(started.map(drop).map_err(|error| {
+                let message = error.text_for(cluster.context.agent().front_end());
+                Failure::new(Failure::from(error).code, message)
+            })?)
         })
     }
 

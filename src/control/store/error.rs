@@ -2,15 +2,14 @@
 
 use std::{error::Error, io, path::PathBuf};
 
+use weft_core::front_end::FrontEnd;
+
 /// Error of opening, reading or writing the data file. The failed call has not changed the file, except that
 /// its change may be on disk after [`StoreError::Io`].
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another daemon uses the data directory.
-    #[error(
-        "{} is in use: another weft daemon runs on this data directory; stop it, or choose another --data-dir",
-        path.display()
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     InUse {
         /// The file.
         path: PathBuf,
@@ -38,10 +37,7 @@ pub enum StoreError {
         detail: String,
     },
     /// The file is not a Weft data file.
-    #[error(
-        "{} is not a weft data file: move it away, or choose another --data-dir",
-        path.display()
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     Foreign {
         /// The file.
         path: PathBuf,
@@ -66,10 +62,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The daemon's user has no permission for the file, or the file system is read-only.
-    #[error(
-        "no permission to read and write {}: run weft as the owner of the file, check that the file system is not read-only, or choose another --data-dir",
-        path.display()
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     Denied {
         /// The file.
         path: PathBuf,
@@ -82,6 +75,35 @@ pub enum StoreError {
         /// The system's error. It is part of the message, because the control API returns only that.
         reason: io::Error,
     },
+}
+
+impl StoreError {
+    /// Returns the text with the settings of a front end.
+    #[doc(hidden)]
+    pub fn text_for(&self, front: &FrontEnd) -> String {
+        match self {
+            Self::InUse { path } => format!(
+                "{} is in use: another weft daemon runs on this data directory; stop it, or choose another {data_dir}",
+                path.display(),
+                data_dir = front.data_dir
+            ),
+            Self::Foreign { path } => format!(
+                "{} is not a weft data file: move it away, or choose another {data_dir}",
+                path.display(),
+                data_dir = front.data_dir
+            ),
+            Self::Denied { path } => format!(
+                "no permission to read and write {}: run weft as the owner of the file, check that the file system is not read-only, or choose another {data_dir}",
+                path.display(),
+                data_dir = front.data_dir
+            ),
+            Self::Corrupt { .. }
+            | Self::Newer { .. }
+            | Self::Format { .. }
+            | Self::Full { .. }
+            | Self::Io { .. } => self.to_string(),
+        }
+    }
 }
 
 /// The reason of a failed commit that may be on the disk.

@@ -1,8 +1,12 @@
 //! What the tasks of one start of a node share.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use weft_protocol::{
+    front_end::FrontEnd,
     model::{Name, NetworkId, NodeId, inserted},
     tables::{MEMBERS, NODES},
 };
@@ -49,6 +53,7 @@ pub struct Agent {
     pub temporary_entries: Arc<TemporaryEntries>,
     pub(crate) namesakes: Arc<Namesakes>,
     pub(crate) defects: Defects,
+    front_end: Arc<OnceLock<&'static FrontEnd>>,
 }
 
 impl Agent {
@@ -69,7 +74,18 @@ impl Agent {
             dialer,
             clock,
             defects,
+            front_end: Arc::default(),
         }
+    }
+
+    /// Returns how remedies name the settings of this node.
+    pub fn front_end(&self) -> &'static FrontEnd {
+        self.front_end.get().unwrap_or(&FrontEnd::PROGRAM)
+    }
+
+    /// Only the first call has an effect.
+    pub fn set_front_end(&self, front_end: &'static FrontEnd) {
+        self.front_end.get_or_init(|| front_end);
     }
 
     /// Returns `false` if the members were admitted with tokens.

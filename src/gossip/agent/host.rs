@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use weft_protocol::front_end::FrontEnd;
 use weft_transport::{
     BindError, DatagramSocket, Sockets,
     clock::{self, Clock},
@@ -34,6 +35,11 @@ pub trait Host: Send + Sync {
     /// Returns the addresses of a host name, at least one. A name without any fails with `NotFound`. The caller sets the deadline.
     fn lookup<'a>(&'a self, name: &'a str, port: u16)
     -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
+
+    /// Returns how remedies name the settings of the node.
+    fn front_end(&self) -> &'static FrontEnd {
+        FrontEnd::PROGRAM
+    }
 
     fn start_clock(&self) -> Clock {
         Clock::start()

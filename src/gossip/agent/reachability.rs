@@ -353,7 +353,8 @@ impl PeerReachability {
         let remedy = if source == address.ip() {
             format!("open UDP and TCP port {} on {name}", address.port())
         } else {
-            format!("its connections come from {source}: start {name} with --advertise {source}")
+            let advertise = self.agent.front_end().advertise;
+            format!("its connections come from {source}: start {name} with {advertise} {source}")
         };
         let message = format!("{name} is running, but does not respond at its address {address}");
         let fault = FaultCode::MemberAddress.warning(FaultSubject::Nodes(vec![node]), message);

@@ -6,6 +6,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weft_protocol::{
     fault::{FaultCode, FaultSubject, NodeFault},
+    front_end::FrontEnd,
     model::NetworkId,
 };
 use weft_transport::{Handle, Stopped};
@@ -60,11 +61,16 @@ impl TableReadiness {
     }
 
     /// Waits until this node has synced a network, and fails after the time limit.
-    pub(crate) async fn require(&self, network: NetworkId, name: &str) -> Result<(), AgentError> {
+    pub(crate) async fn require(
+        &self,
+        network: NetworkId,
+        name: &str,
+        front: &FrontEnd,
+    ) -> Result<(), AgentError> {
         if self.wait(network, Instant::now() + WAIT_MAX).await? {
             return Ok(());
         }
-        Err(not_synced(network, &format!("network {name}")))
+        Err(not_synced(network, &format!("network {name}"), front))
     }
 
     /// Waits until this node has attached to a network and has published its own entries, and fails after the time limit.
@@ -72,11 +78,12 @@ impl TableReadiness {
         &self,
         network: NetworkId,
         name: &str,
+        front: &FrontEnd,
     ) -> Result<(), AgentError> {
         if self.restored.is_cancelled() && self.handle.synced().borrow().contains_key(&network) {
             return Ok(self.wait_during_start(network).await?);
         }
-        self.require(network, name).await
+        self.require(network, name, front).await
     }
 
     /// For requests that also work without the entries of other nodes: waits for them only in the first seconds after the start.
@@ -113,10 +120,11 @@ impl TableReadiness {
 }
 
 /// Returns the error of a request that has waited in vain.
-pub fn not_synced(network: NetworkId, subject: &str) -> AgentError {
+pub fn not_synced(network: NetworkId, subject: &str, front: &FrontEnd) -> AgentError {
+    let hint = front.for_daemon("; `weft doctor` checks the connections to other nodes");
     AgentError::Named {
         text: format!(
-            "this node has not synced {subject} yet: try again, or use another node; `weft doctor` checks the connections to other nodes"
+            "this node has not synced {subject} yet: try again, or use another node{hint}"
         ),
         error: Box::new(AgentError::NotAttached(network)),
     }

@@ -11,6 +11,8 @@ use weft_agent::{AgentError, light::LightError};
 use weft_protocol::model::{LimitError, NodeId};
 use weft_transport::BindError;
 
+use crate::system_host::LIBRARY;
+
 /// Why an operation has failed. Its text names the cause; programs decide by its [kind](Self::kind).
 ///
 /// Its [source](StdError::source) is the error of the operating system or of a parser, if that is the cause. Comparisons ignore it.
@@ -71,20 +73,6 @@ pub enum ErrorKind {
     NoAllocator,
 }
 
-/// The flags in the remedies of the daemon, and the methods of the builder that replace them.
-const SETTINGS: [(&str, &str); 8] = [
-    ("--join HOST:PORT --token TOKEN", "`join`"),
-    ("--join", "`join`"),
-    ("--listen", "`listen`"),
-    ("--advertise", "`advertise`"),
-    ("--name", "`name`"),
-    ("--replace", "`replace`"),
-    ("--data-dir", "`data_dir`"),
-    ("--socket", "`control_socket`"),
-];
-/// Where a remedy begins that the library does not have.
-const MISSING_REMEDIES: [&str; 2] = [", or run the daemon as root", ", or use --force"];
-
 impl Error {
     /// Returns the class of the error.
     pub fn kind(&self) -> ErrorKind {
@@ -135,22 +123,6 @@ impl Error {
             source: Some(Arc::new(source)),
             ..self
         }
-    }
-
-    /// Adapts the remedy in the error of a start or a leave, or in a problem.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn without_flags(mut self) -> Self {
-        for (flag, method) in SETTINGS {
-            self.message = self.message.replace(flag, method);
-        }
-        if let Some(end) = MISSING_REMEDIES
-            .iter()
-            .find_map(|remedy| self.message.find(remedy))
-        {
-            self.message.truncate(end);
-        }
-        self
     }
 
     #[doc(hidden)]
@@ -260,7 +232,17 @@ pub(crate) fn of_light(error: LightError) -> Error {
         | LightError::Trust(_)
         | LightError::Panicked => ErrorKind::Other,
     };
-    Error::wrap(kind, error).without_flags()
+    let message = match &error {
+        LightError::Bind(error) => error.text_for(LIBRARY),
+        LightError::NoAddress(_)
+        | LightError::Agent(_)
+        | LightError::Trust(_)
+        | LightError::Panicked => error.to_string(),
+    };
+    Error {
+        message,
+        ..Error::wrap(kind, error)
+    }
 }
 
 #[doc(hidden)]

@@ -244,14 +244,7 @@ impl Node {
     }
 
     fn find_problems(&self) -> Call<Vec<String>> {
-        self.runtime.call(async |node| {
-            let adapt = |problem| {
-                Error::new(ErrorKind::Other, problem)
-                    .without_flags()
-                    .to_string()
-            };
-            Ok(node.problems().await?.into_iter().map(adapt).collect())
-        })
+        self.runtime.call(async |node| node.problems().await)
     }
 
     fn measure(&self) -> Call<String> {

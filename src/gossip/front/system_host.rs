@@ -6,13 +6,32 @@ use dns_lookup::{LookupError, LookupErrorKind};
 use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 use weft_agent::host::Host;
+use weft_protocol::front_end::FrontEnd;
 
 /// Limits the lookups of the process. Further ones wait within their deadline.
 static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
+/// Remedies name the methods of the builder.
+pub(crate) const LIBRARY: &FrontEnd = &FrontEnd {
+    join: "`join`",
+    join_with_token: "`join`",
+    listen: "`listen`",
+    advertise: "`advertise`",
+    name: "`name`",
+    replace: "`replace`",
+    data_dir: "`data_dir`",
+    socket: "`control_socket`",
+    force_allocator: "`force_start_allocator`",
+    is_daemon: false,
+};
+
 pub(crate) struct SystemHost;
 
 impl Host for SystemHost {
+    fn front_end(&self) -> &'static FrontEnd {
+        LIBRARY
+    }
+
     /// `getaddrinfo` cannot be cancelled. It gets a thread of its own, because a runtime would delay the stop of the node for it.
     fn lookup<'a>(
         &'a self,

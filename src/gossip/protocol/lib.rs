@@ -5,6 +5,7 @@
 
 #[doc(hidden)]
 pub mod fault;
+pub mod front_end;
 pub mod membership;
 pub mod model;
 pub mod netdb;

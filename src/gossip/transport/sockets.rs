@@ -8,6 +8,7 @@ use std::{
 
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
+use weft_protocol::front_end::FrontEnd;
 
 use crate::{
     core::{model::NodeId, paths::wireguard_address},
@@ -32,9 +33,7 @@ const TRIES: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// Another program uses the port.
-    #[error(
-        "{addr} ({protocol}) is in use: stop the program that uses it, or choose another address with --listen"
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     InUse {
         /// The requested address.
         addr: SocketAddr,
@@ -51,6 +50,20 @@ pub enum BindError {
         /// The error.
         source: io::Error,
     },
+}
+
+impl BindError {
+    /// Returns the text with the settings of a front end.
+    #[doc(hidden)]
+    pub fn text_for(&self, front: &FrontEnd) -> String {
+        match self {
+            Self::InUse { addr, protocol } => format!(
+                "{addr} ({protocol}) is in use: stop the program that uses it, or choose another address with {listen}",
+                listen = front.listen
+            ),
+            Self::Refused { .. } => self.to_string(),
+        }
+    }
 }
 
 impl BindError {

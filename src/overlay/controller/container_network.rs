@@ -170,6 +170,6 @@ impl Extension for ContainerNetwork {
         &'a self,
         query: &'a [u8],
     ) -> BoxFuture<'a, Result<Vec<u8>, CallRejection>> {
-        Box::pin(async { self.diagnosis.answer(query).await.map_err(CallRejection) })
+        self.diagnosis.answer(query)
     }
 }

@@ -114,8 +114,10 @@ pub struct Controller {
     pub drivers: DriverReports,
     /// Benchmarks.
     pub bench: Benchmarks,
-    reporter: Arc<StatusReporter>,
-    diagnosis: Arc<Diagnostics>,
+    #[doc(hidden)]
+    pub reporter: Arc<StatusReporter>,
+    #[doc(hidden)]
+    pub diagnosis: Arc<Diagnostics>,
     _extension: Arc<ContainerNetwork>,
 }
 

@@ -1,13 +1,11 @@
 //! The public methods of [`Controller`] that its private parts implement.
 
-use std::path::PathBuf;
-
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use weft_cluster::{
-    Cluster, ClusterChanges, ControllerError, EndpointView, NamedMember, RemovedMember,
+    Cluster, ClusterChanges, ControllerError, EndpointView, RemovedMember,
     trust::node_removal::refused_as_powered_off,
 };
 use weft_core::model::Port;
@@ -20,7 +18,7 @@ use weft_rules::diagnosis::{
 };
 use weft_transport::streams::{CallRejection, Caller, Handler, Service};
 
-use crate::{ChangeSpread, Controller, DaemonListeners, DenialReport, PolicyTrace, StatusView};
+use crate::{ChangeSpread, Controller, DenialReport, PolicyTrace, StatusView};
 
 impl Handler for Controller {
     fn call(
@@ -76,47 +74,9 @@ impl Controller {
         self.reporter.status().await
     }
 
-    /// As [`Self::status`], with the members that it has read.
-    #[doc(hidden)]
-    pub async fn status_with_members(
-        &self,
-    ) -> Result<(StatusView, Vec<NamedMember>), ControllerError> {
-        self.reporter.status_with_members().await
-    }
-
-    /// Returns why this node cannot serve current data or start containers, apart from the faults in its disk and data plane states.
-    #[doc(hidden)]
-    pub async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
-        self.reporter.start_problem().await
-    }
-
-    /// Must be called before the node answers requests.
-    #[doc(hidden)]
-    pub fn set_listeners(&self, listeners: DaemonListeners) {
-        self.diagnosis.host.set_listeners(listeners);
-    }
-
-    /// Runs the checks of the host, which `weft status` needs on top of [`Self::status`].
-    #[doc(hidden)]
-    pub async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
-        self.diagnosis.host.check_own_host().await
-    }
-
-    /// Sets the files of the sockets that container runtimes need.
-    #[doc(hidden)]
-    pub fn set_socket_files(&self, sockets: Vec<PathBuf>) {
-        self.diagnosis.doctor.set_socket_files(sockets);
-    }
-
     /// Runs all checks of this node.
     pub async fn diagnose(&self) -> Result<Diagnosis, ControllerError> {
         self.diagnosis.doctor.diagnose().await
-    }
-
-    /// Sends probes through all tunnels. Returns the problem if a node does not respond.
-    #[doc(hidden)]
-    pub async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
-        self.diagnosis.doctor.check_tunnels().await
     }
 
     /// Asks all members for their findings.

@@ -21,6 +21,7 @@ use weft_cluster::{
 use weft_core::{
     ipam::AddressSpace,
     model::{NetworkRecord, Prefix},
+    phrases::OF_NETWORK,
 };
 use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
 use weft_dns::has_guests;
@@ -205,7 +206,7 @@ fn is_general(route: &HostRoute) -> bool {
 
 /// Returns whether a warning of the data plane concerns the subnets of this network. The status in the API has only the texts.
 pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
-    warning.contains(&format!(" of network {network} "))
+    warning.contains(&format!("{OF_NETWORK}{network} "))
 }
 
 fn is_private(prefix: Prefix) -> bool {
@@ -237,7 +238,7 @@ fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<NodeFault> 
         let interface = interface.map(|name| format!(" over {name}"));
         let network = owners.get(&subnet)?;
         let message = format!(
-            "subnet {subnet} of network {} overlaps the route of this host to {}{}: containers in the network cannot reach that \
+            "subnet {subnet}{OF_NETWORK}{} overlaps the route of this host to {}{}: containers in the network cannot reach that \
              destination",
             network.name,
             route.destination,

@@ -79,7 +79,7 @@ pub(crate) struct NodeInspection {
 }
 
 /// Adds the data plane and the engine to the facts of the member.
-pub(crate) struct StatusReporter {
+pub struct StatusReporter {
     context: Context,
     raft: Raft,
     registry: Arc<Registry>,
@@ -108,7 +108,7 @@ impl StatusReporter {
         Ok(self.inspect().await?.view)
     }
 
-    pub(crate) async fn status_with_members(
+    pub async fn status_with_members(
         &self,
     ) -> Result<(StatusView, Vec<NamedMember>), ControllerError> {
         let inspection = self.inspect().await?;
@@ -176,7 +176,7 @@ impl StatusReporter {
         })
     }
 
-    pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
+    pub async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
         let NodeInspection { view, faults, .. } = self.inspect().await?;
         let wireguard = view.encryption.as_ref().and_then(wireguard_problem);
         let mut faults = faults.iter().chain(&wireguard);

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weft_controller::{PROJECT_LABEL, UpdateNetwork};
+use weft_controller::{ControllerError, PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
     keys,
-    model::{INTERNAL_OPTION, NetworkRecord, is_internal},
+    model::{INTERNAL_OPTION, NetworkRecord, Prefix, is_internal},
+    phrases::BEFORE_OPTION,
 };
 use weft_rules::{
     overlay::{ENCRYPTED_OPTION, is_encrypted},
@@ -202,6 +203,26 @@ pub(super) fn added_options(network: &NetworkRecord, options: &TextOptions) -> T
     added
 }
 
+/// What an existing network lacks that a Docker network requests.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Difference {
+    #[error("it is internal")]
+    Internal,
+    #[error("it is not internal")]
+    NotInternal,
+    /// The name, or `NAME=VALUE`.
+    #[error("it does not have the {BEFORE_OPTION}{0}")]
+    Option(String),
+    #[error("it lacks an address family")]
+    Family,
+    #[error("it does not have the range or auxiliary address {0}")]
+    Range(String),
+    #[error("it does not have the subnet {0} with this gateway")]
+    Subnet(Prefix),
+    #[error("it cannot be changed ({0})")]
+    Unchangeable(Box<ControllerError>),
+}
+
 /// Checks that an existing network has what a Docker network requests. Returns the difference otherwise.
 ///
 /// Encryption is not compared, because it can be turned on.
@@ -209,21 +230,19 @@ pub(super) fn check_options(
     network: &NetworkRecord,
     options: &TextOptions,
     internal: bool,
-) -> Result<(), String> {
+) -> Result<(), Difference> {
     if is_internal(&network.options) && !internal {
-        return Err("it is internal".to_owned());
+        return Err(Difference::Internal);
     }
     // With the name among the driver options, earlier releases have ignored the others. A policy must not be ignored.
     if options.contains_key(NETWORK_OPTION) {
         let differing = differing_option(network, options);
-        return differing.map_or(Ok(()), |option| {
-            Err(format!("it does not have the option {option}"))
-        });
+        return differing.map_or(Ok(()), |option| Err(Difference::Option(option.to_string())));
     }
     let mut added = added_options(network, options);
     added.remove(ENCRYPTED_OPTION);
     match added.first_key_value() {
-        Some((name, value)) => Err(format!("it does not have the option {name}={value}")),
+        Some((name, value)) => Err(Difference::Option(format!("{name}={value}"))),
         None => Ok(()),
     }
 }
@@ -234,7 +253,7 @@ pub(super) fn needs_encryption(network: &NetworkRecord, options: &TextOptions) -
 }
 
 /// Describes a difference to the existing network, with the remedy.
-pub(super) fn describe_difference(network: &NetworkRecord, difference: &str) -> String {
+pub(super) fn describe_difference(network: &NetworkRecord, difference: &Difference) -> String {
     let name = &network.name;
     let removal = if project_of(network).is_some() {
         format!(

@@ -21,3 +21,6 @@ pub use self::{
     protocol::{PortsConfig, PortsRequest, SocketTarget},
     socket::{PortSocket, SocketKey},
 };
+
+/// The name of the process that serves the ports, as the kernel shows it.
+pub const PROCESS_NAME: &std::ffi::CStr = c"weft-ports";

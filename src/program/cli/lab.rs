@@ -17,6 +17,7 @@ use weft_lab::{
     conformance::CheckOptions,
     demo,
     experiment::{self, ResultOptions, Target},
+    local::Isolation,
     sim::SimOptions,
 };
 
@@ -121,7 +122,7 @@ pub(super) async fn experiment(
     output: Output,
     command: ExperimentCommand,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), CliError> {
     let done = match command {
         ExperimentCommand::Run {
@@ -149,7 +150,7 @@ pub(super) async fn demo(
     keep: bool,
     has_page: bool,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), CliError> {
     let Some(mut nodes) = demo::run(output, count, keep, has_page, program, isolated).await? else {
         return Ok(());

@@ -45,7 +45,11 @@ use weft_daemon::{
     engine_cleanup,
 };
 use weft_dns as dns;
-use weft_lab::{chaos, conformance, local, sim};
+use weft_lab::{
+    chaos, conformance,
+    local::{self, Isolation},
+    sim,
+};
 use weft_output as output;
 
 use self::{
@@ -163,7 +167,7 @@ async fn dispatch(
     args: Args,
     commit: Option<&str>,
     program: io::Result<PathBuf>,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), CliError> {
     let global = args.global;
     let output = Output::new(global.json);

@@ -2,8 +2,18 @@
 
 use std::path::Path;
 
+use weft_core::front_end::FrontEnd;
+
 /// The parts of a remedy that suit only a daemon that is started by hand.
-const OF_COMMAND_LINE: [&str; 5] = ["weft up", "--advertise", "--join", "--replace", "--token"];
+const OF_COMMAND_LINE: [&str; 5] = {
+    let FrontEnd {
+        advertise,
+        join,
+        replace,
+        ..
+    } = FrontEnd::PROGRAM;
+    ["weft up", advertise, join, replace, "--token"]
+};
 const HINT: &str = "on this host, systemd runs the daemon: use `weft init` for `weft up --init`, put other options into /etc/weft.toml, as in `join = [\"HOST\"]`, and run `systemctl restart weft`";
 
 /// Returns whether systemd runs, and has the unit.

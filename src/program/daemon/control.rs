@@ -19,6 +19,7 @@ use weft_api::http::{
     self, UnixServer, UnixServerError,
     types::{Code, Failure},
 };
+use weft_core::front_end::FrontEnd;
 use weft_lifecycle::StartProgress;
 
 /// How long a status request waits for the end of the start. Most starts take less.
@@ -37,9 +38,10 @@ pub(super) struct ControlServer {
 impl ControlServer {
     pub(super) async fn open(
         path: &Path,
+        front: &FrontEnd,
         progress: &StartProgress,
     ) -> Result<Self, UnixServerError> {
-        let socket = UnixServer::open(path).await?;
+        let socket = UnixServer::open_for(http::SocketPolicy::control_for(front), path).await?;
         weft_ports::ProcessPlace::next_to(path)
             .announce_daemon()
             .await;

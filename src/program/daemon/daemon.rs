@@ -55,7 +55,7 @@ impl Daemon {
         let controller =
             Controller::new(node.dependencies(registry, &drivers::capabilities(config, &overlay)));
         describe_sockets(&controller, &listeners, listen, config, &options);
-        node.check_certificate(&controller.cluster).await?;
+        node.prepare(&controller.cluster).await?;
 
         node.progress.begin("restoring its endpoints");
         let clients = restore_endpoints(&node, &controller, &overlay, config).await?;
@@ -156,7 +156,7 @@ fn describe_sockets(
     config: &Config,
     options: &StartOptions<'_>,
 ) {
-    controller.set_listeners(DaemonListeners {
+    controller.diagnosis.host.set_listeners(DaemonListeners {
         port: listen.port(),
         dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
     });
@@ -165,7 +165,10 @@ fn describe_sockets(
         .iter()
         .map(|docker| docker.unix_server.path());
     let files = plugin.chain(listeners.control.as_ref().map(ControlServer::path));
-    controller.set_socket_files(files.map(Path::to_owned).collect());
+    controller
+        .diagnosis
+        .doctor
+        .set_socket_files(files.map(Path::to_owned).collect());
     let policy =
         listeners.port_policy(options.publish_ports.clone(), listen, config.wireguard_port);
     controller.services.set_port_policy(policy);

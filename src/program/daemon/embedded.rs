@@ -27,7 +27,8 @@ async fn start_daemon(
     weft_lookup::disable_getent_on_this_thread();
     let mut control = None;
     if let Some(path) = &socket {
-        control = Some(ControlServer::open(path, &start.progress).await?);
+        control =
+            Some(ControlServer::open(path, start.settings.front_end(), &start.progress).await?);
     }
     let options = StartOptions {
         embedding: Some(start.embedding),

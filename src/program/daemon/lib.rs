@@ -32,6 +32,7 @@ use std::path::PathBuf;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::sync::watch;
+use weft_core::front_end::FrontEnd;
 use weft_lifecycle::{
     MemberSettings, MemberStart, disk_space,
     embedded::Embedding,
@@ -159,7 +160,7 @@ async fn start_parts(
     raise_open_files_limit();
     let directory = config.data_dir.clone();
     // The error of a data directory that is in use has priority.
-    let control = ControlServer::open(&config.socket, &progress).await;
+    let control = ControlServer::open(&config.socket, FrontEnd::PROGRAM, &progress).await;
     let store = match secret.and_then(|secret| secret.memory.clone()) {
         Some(memory) => memory,
         None => disk_space::wait_for(&progress, move || Store::open(&directory)).await?,

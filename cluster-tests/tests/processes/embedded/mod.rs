@@ -143,16 +143,45 @@ async fn reader_that_misses_changes_arrives_at_the_table() -> anyhow::Result<()>
 }
 
 #[tokio::test]
+async fn remedy_names_a_method_and_keeps_a_path_that_looks_like_a_flag() -> anyhow::Result<()> {
+    let data = tempfile::tempdir()?;
+    let path = data.path().join("--name");
+    let _user = local().data_dir(&path).start().await?;
+
+    let error = local()
+        .data_dir(&path)
+        .start()
+        .await
+        .unwrap_err()
+        .to_string();
+
+    assert!(
+        error.contains("/--name/") && error.ends_with("another `data_dir`"),
+        "{error}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn each_mistake_has_its_kind() -> anyhow::Result<()> {
     let node = local().start().await?;
     let other = local().start().await?;
     let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
     let token = other.token().await?;
     node.network("app").await?;
+    let data = tempfile::tempdir()?;
+    let (used, socket) = (data.path().join("used"), data.path().join("socket"));
+    let _user = local()
+        .data_dir(&used)
+        .control_socket(&socket)
+        .start()
+        .await?;
 
     for (builder, kind) in [
         (local().name("a b"), ErrorKind::Invalid),
         (local().listen(node.address()), ErrorKind::Conflict),
+        (local().data_dir(&used), ErrorKind::Conflict),
+        (local().control_socket(&socket), ErrorKind::Conflict),
         (
             local().driver("overlay", std::sync::Arc::new(weft::driver::Null)),
             ErrorKind::Invalid,

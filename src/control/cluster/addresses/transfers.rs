@@ -16,11 +16,12 @@ use weft_core::{
     },
     ipam::AddressBlock,
     model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
+    phrases::IN_USE_BY,
     tables::BLOCKS,
     wire::codec,
 };
 use weft_transport::{
-    clock,
+    Stopped, clock,
     streams::{Service, StreamError},
 };
 
@@ -43,6 +44,23 @@ const LOCK_WITHIN: Duration = Duration::from_secs(2);
 const TRANSFER_VERSION: u8 = 5;
 /// Pause before a request is repeated.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
+
+/// Why another node cannot transfer any address.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoTransfer {
+    #[error(
+        "it is down: start it, or remove it with `weft node rm`, which frees its addresses after five minutes; if its host is off, add `--powered-off` to free them at once"
+    )]
+    Down,
+    #[error(transparent)]
+    Older(ControllerError),
+    #[error(transparent)]
+    Call(#[from] StreamError),
+    #[error(transparent)]
+    Reply(#[from] codec::CodecError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
 
 impl AddressLeases {
     /// Executes an operation that needs addresses of a network. If other nodes have leased all free addresses, requests one from them
@@ -119,7 +137,7 @@ impl AddressLeases {
                 let by = self.endpoint_with(network.id, address).await?;
                 let by = by.unwrap_or_else(|| "another endpoint".to_owned());
                 return Err(ControllerError::Named {
-                    text: format!("address {address} is in use by {by}; choose another address"),
+                    text: format!("address {address} is{IN_USE_BY}{by}; choose another address"),
                     error: Box::new(ControllerError::AddressInUse { address }),
                 });
             }
@@ -130,7 +148,7 @@ impl AddressLeases {
             Ok(TransferReply::NotFound { .. } | TransferReply::Retry) => {
                 "other nodes do not answer: try again".to_owned()
             }
-            Err(reason) => reason,
+            Err(reason) => reason.to_string(),
         };
         let node = self.node_name(holder).await?;
         let refused = AllocatorError::AddressLeased { address, holder };
@@ -203,7 +221,7 @@ impl AddressLeases {
                         }
                         Ok(reply) => search.handle_reply(node, reply),
                         Err(reason) => {
-                            tracing::debug!(network = %network.name, %node, reason, "node transfers no address");
+                            tracing::debug!(network = %network.name, %node, %reason, "node transfers no address");
                         }
                     }
                 }
@@ -281,30 +299,29 @@ impl AddressLeases {
         Ok(nodes.into_iter().map(|(_, node)| node).collect())
     }
 
-    /// Requests an address from another node. Returns the reason if the node cannot transfer any.
+    /// Requests an address from another node.
     pub(super) async fn request_address(
         &self,
         network: NetworkId,
         node: NodeId,
         wanted: WantedAddress,
-    ) -> Result<TransferReply, String> {
-        let members = self.handle.live_members().await;
-        let members = members.map_err(|stopped| stopped.to_string())?;
+    ) -> Result<TransferReply, NoTransfer> {
+        let members = self.handle.live_members().await?;
         let Some((_, addr)) = members.into_iter().find(|(live, _)| *live == node) else {
-            return Err("it is down: start it, or remove it with `weft node rm`, which frees its addresses after five minutes; if its host is off, add `--powered-off` to free them at once".to_owned());
+            return Err(NoTransfer::Down);
         };
         if let Err(older) = self.members.check_versions(TRANSFER_VERSION).await {
-            return Err(self.context.with_names(older).await.to_string());
+            return Err(NoTransfer::Older(self.context.with_names(older).await));
         }
         let query = MemberRequest::TransferAddress(AddressQuery { network, wanted });
         let (dialer, query) = (&self.dialer, codec::encode(&query).into());
         let call = dialer.call(node, addr, Service::Keys, query, ANSWER_WITHIN);
         let reply = match call.await {
-            Ok(answer) => codec::decode(&answer).map_err(|error| error.to_string())?,
+            Ok(answer) => codec::decode(&answer)?,
             Err(
                 StreamError::Late { .. } | StreamError::Lost { .. } | StreamError::Overdue { .. },
             ) => TransferReply::Retry,
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         if reply == TransferReply::Retry {
             // The address may have been transferred.

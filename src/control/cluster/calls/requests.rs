@@ -12,7 +12,8 @@ use weft_core::{
 };
 use weft_driver::Options;
 
-use super::bench::BenchRequest;
+use super::{bench::BenchRequest, error::AskError};
+use crate::ControllerError;
 
 /// Request of a member to another one.
 #[derive(Encode, Decode)]
@@ -35,7 +36,7 @@ pub enum MemberRequest {
     },
     /// Requests an address from the leases of the member. The answer is a [`TransferReply`](weft_core::allocator::TransferReply).
     TransferAddress(AddressQuery),
-    /// Asks whether options of a network are in effect on the member. The answer is a `Result<(), String>`.
+    /// Asks whether options of a network are in effect on the member. The answer is an [`EffectAnswer`].
     NetworkOptions(OptionsQuery),
     /// A step of a benchmark. The answer is a [`BenchReply`](crate::bench::BenchReply).
     Bench(BenchRequest),
@@ -44,7 +45,7 @@ pub enum MemberRequest {
     Compare(NodeId, ReceivedLog),
     /// Asks the member to forward a request. The answer is that of its recipient.
     Forward(ForwardedRequest),
-    /// Asks whether a change of services or hosts is in effect on the member. The answer is a `Result<(), String>`.
+    /// Asks whether a change of services or hosts is in effect on the member. The answer is an [`EffectAnswer`].
     Effect(EffectQuery),
     /// A question of a diagnosis. It and its answer are JSON.
     Diagnose(Vec<u8>),
@@ -100,11 +101,28 @@ pub enum EffectQuery {
     Hosts(NetworkId, Option<String>),
 }
 
+/// Why a member cannot apply a change. Nodes of all releases send only the text.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, thiserror::Error)]
+#[error("{0}")]
+pub struct NotInEffect(pub String);
+
+impl From<ControllerError> for NotInEffect {
+    fn from(error: ControllerError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<NotInEffect> for AskError {
+    fn from(NotInEffect(reason): NotInEffect) -> Self {
+        Self::Failed(reason)
+    }
+}
+
 /// The answer to [`MemberRequest::Effect`] and [`MemberRequest::NetworkOptions`].
-pub type EffectAnswer = Result<(), String>;
+pub type EffectAnswer = Result<(), NotInEffect>;
 
 /// The ports of a [`PortQuery`] that the settings of the node allow, or why it cannot open one.
-pub type PortAnswer = Result<BTreeSet<Port>, String>;
+pub type PortAnswer = Result<BTreeSet<Port>, NotInEffect>;
 
 /// Asks a node whether it can publish ports.
 #[derive(Clone, Encode, Decode)]

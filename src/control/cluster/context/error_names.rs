@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use weft_agent::tables::not_attached_text;
 use weft_core::{
     allocator::AllocatorError,
+    front_end::FrontEnd,
     model::{EndpointId, Name, NetworkId},
 };
 use weft_driver::{DataplaneError, DriverError};
@@ -84,7 +85,7 @@ fn describe(error: &ControllerError, names: &ObjectNames) -> Option<String> {
         Some((names.networks.get(network)?, name))
     };
     if let ControllerError::NotAttached(id) = error {
-        return Some(not_attached_text(network(id)?.as_str()));
+        return Some(not_attached_text(network(id)?.as_str(), FrontEnd::PROGRAM));
     }
     let ControllerError::Driver(error) = error else {
         return None;

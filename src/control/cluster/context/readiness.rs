@@ -63,7 +63,12 @@ impl Context {
         deadline: Instant,
     ) -> Result<(), ControllerError> {
         if Instant::now() >= deadline {
-            return Err(not_synced(NetworkId::CLUSTER, "the list of networks").into());
+            return Err(not_synced(
+                NetworkId::CLUSTER,
+                "the list of networks",
+                self.agent.front_end(),
+            )
+            .into());
         }
         // After the deadline, the caller looks once more.
         let changed = timeout_at(deadline, self.handle.until_progress(seen)).await;
@@ -130,7 +135,12 @@ impl Context {
                     continue;
                 }
                 if Instant::now() >= deadline {
-                    return Err(not_synced(network.id, &format!("network {}", network.name)).into());
+                    return Err(not_synced(
+                        network.id,
+                        &format!("network {}", network.name),
+                        self.agent.front_end(),
+                    )
+                    .into());
                 }
                 let id = network.id;
                 let changed = async {

@@ -9,6 +9,8 @@ mod service;
 
 use std::net::IpAddr;
 
+use weft_core::phrases::IN_USE_BY;
+
 pub use self::{
     codes::refusal_code,
     failure::{Code, ErrorBody, Exit, Failure},
@@ -90,7 +92,7 @@ pub enum ControllerError {
     },
     /// The address is in use. Choose another one, or none.
     #[error(
-        "address {address} is in use by another endpoint; choose another address; `weft endpoint ls` shows those in use"
+        "address {address} is{IN_USE_BY}another endpoint; choose another address; `weft endpoint ls` shows those in use"
     )]
     AddressInUse {
         /// The address.

@@ -2,7 +2,10 @@
 
 use std::io;
 
-use weft_core::model::{Name, Port, PortError, Prefix};
+use weft_core::{
+    model::{Name, Port, PortError, Prefix},
+    phrases::{IN_USE_BY, NEEDS_KERNEL},
+};
 
 /// Error of an operation on a service or a host.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -27,7 +30,7 @@ pub enum ServiceError {
     #[error(transparent)]
     Ports(#[from] PortError),
     /// Choose another port.
-    #[error("port {port} is in use by {by}; choose another port")]
+    #[error("port {port} is{IN_USE_BY}{by}; choose another port")]
     PortInUse {
         /// The port.
         port: Port,
@@ -55,7 +58,7 @@ pub enum ServiceError {
         route: Prefix,
     },
     /// The kernel lacks a feature.
-    #[error("cannot {what}: {reason}; this needs a kernel with {features}")]
+    #[error("cannot {what}: {reason}; {NEEDS_KERNEL} with {features}")]
     Kernel {
         /// The operation.
         what: String,

@@ -18,7 +18,7 @@ use crate::{
     ControllerError, Setup,
     calls::{
         AskError, RequestLoad,
-        requests::{MemberRequest, OptionsQuery},
+        requests::{EffectAnswer, MemberRequest, NotInEffect, OptionsQuery},
     },
     context::propose,
     ipam::{check_options, for_driver},
@@ -214,13 +214,13 @@ impl Networks {
         deadline: Instant,
     ) -> Result<(), AskError> {
         if member.ours {
-            return self.until_in_effect(query).await.map_err(AskError::Failed);
+            return self.until_in_effect(query).await.map_err(AskError::from);
         }
         let request = MemberRequest::NetworkOptions(query.clone());
         let left = deadline.saturating_duration_since(Instant::now());
         let call = self
             .cluster
-            .ask::<Result<(), String>>(member.node, member.addr, &request, left);
+            .ask::<EffectAnswer>(member.node, member.addr, &request, left);
         match call.await {
             // Release 0.2.0 does not know the request. The encryption is the only change that it follows.
             Err(AskError::TooOld(_)) if is_encrypted(&query.options) => {
@@ -236,12 +236,12 @@ impl Networks {
                     .map_err(late)?
                     .map_err(|stopped| AskError::Failed(stopped.to_string()))
             }
-            answer => answer?.map_err(AskError::Failed),
+            answer => answer?.map_err(AskError::from),
         }
     }
 
     /// Waits until the driver of this node has applied the options. Otherwise returns the reason.
-    pub(crate) async fn until_in_effect(&self, query: &OptionsQuery) -> Result<(), String> {
+    pub(crate) async fn until_in_effect(&self, query: &OptionsQuery) -> EffectAnswer {
         let mut applied = self.applied_options.subscribe();
         let reached =
             applied.wait_for(|applied| applied.get(&query.network) == Some(&query.options));
@@ -251,21 +251,23 @@ impl Networks {
             driver.and_then(|driver| driver.dataplane_health())
             && let Some(failure) = failures.remove(&query.network)
         {
-            return Err(failure);
+            return Err(NotInEffect(failure));
         }
         match self.context.setup(query.network) {
             _ if is_applied => {
                 let applied =
                     self.features
                         .until_applied(query.network, &query.driver, &query.options);
-                applied.await.map_err(|error| error.to_string())
+                Ok(applied.await?)
             }
             Setup::Pending {
                 reason: Some(reason),
-            } => Err(reason),
-            Setup::Pending { reason: None } | Setup::Ready | Setup::Removing => Err(format!(
-                "it has not applied these options within {APPLY_WITHIN:?}: see `weft status` there, and its log; another update may have replaced them"
-            )),
+            } => Err(NotInEffect(reason)),
+            Setup::Pending { reason: None } | Setup::Ready | Setup::Removing => {
+                Err(NotInEffect(format!(
+                    "it has not applied these options within {APPLY_WITHIN:?}: see `weft status` there, and its log; another update may have replaced them"
+                )))
+            }
         }
     }
 

@@ -37,14 +37,19 @@ impl Restores {
         if let Some((holder, _)) = registered.find(|(_, other)| *other == name) {
             let replaces = self.replaces.load(Ordering::Relaxed);
             if !replaces || self.trust.joins.may_be_alive(holder).await? {
+                let front = self.context.agent().front_end();
                 let if_gone = if replaces {
                     "this node replaces it".to_owned()
                 } else {
-                    format!("run `weft node rm {name}`, or start this one with --replace")
+                    format!(
+                        "run `weft node rm {name}`, or start this one with {}",
+                        front.replace
+                    )
                 };
                 return Err(ControllerError::Named {
                     text: format!(
-                        "another node is registered as {name}: if that one is down for good, {if_gone}; otherwise run `weft leave` here, and start with another --name"
+                        "another node is registered as {name}: if that one is down for good, {if_gone}; otherwise run `weft leave` here, and start with another {}",
+                        front.name
                     ),
                     error: Box::new(ControllerError::Refused(AllocatorError::NameTaken {
                         name,

@@ -24,6 +24,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_protocol::{
+    front_end::FrontEnd,
     membership::{MemberStatus, MemberUpdate},
     model::NodeId,
 };
@@ -68,9 +69,11 @@ pub struct AddressSettings {
 /// The host has no address for other nodes.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this host has no address for other nodes, or its advertised name has none: set --listen, for example to 127.0.0.1:0, or correct --advertise"
+    "this host has no address for other nodes, or its advertised name has none: set {}, for example to 127.0.0.1:0, or correct {}",
+    .0.listen,
+    .0.advertise
 )]
-pub struct NoAddress;
+pub struct NoAddress(&'static FrontEnd);
 
 /// The advertised address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,14 +82,30 @@ pub struct Advertised {
     /// The address of the last run.
     pub former: Option<SocketAddr>,
     listening: SocketAddr,
-    /// The option that sets it, or `None` if it was chosen automatically.
-    fixed_by: Option<&'static str>,
+    /// `None` if it was chosen automatically.
+    fixed_by: Option<AddressSetting>,
+}
+
+/// A setting that names the advertised address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum AddressSetting {
+    Advertise,
+    Listen,
+}
+
+impl AddressSetting {
+    fn name(self, front: &FrontEnd) -> &'static str {
+        match self {
+            Self::Advertise => front.advertise,
+            Self::Listen => front.listen,
+        }
+    }
 }
 
 impl Advertised {
     /// Returns whether the address may belong to a NAT router instead of this host.
     pub fn may_be_translated(&self) -> bool {
-        self.fixed_by == Some("--advertise")
+        self.fixed_by == Some(AddressSetting::Advertise)
     }
 
     /// Returns whether a setting names the address.
@@ -120,7 +139,10 @@ pub async fn until_available(
         limit,
         choose(&without_seeds, listening, (NodeId::CLUSTER, &[])),
     );
-    chosen.await.map(drop).map_err(|_elapsed| NoAddress)
+    chosen
+        .await
+        .map(drop)
+        .map_err(|_elapsed| NoAddress(settings.host.front_end()))
 }
 
 /// Chooses the address to advertise. Waits while the host has none.
@@ -154,10 +176,10 @@ pub fn choose<'a>(
                 ),
             };
             let address = SocketAddr::new(ip, port.unwrap_or(listening.port()));
-            return advertised(address, Some("--advertise"));
+            return advertised(address, Some(AddressSetting::Advertise));
         }
         if !listening.ip().is_unspecified() {
-            return advertised(listening, Some("--listen"));
+            return advertised(listening, Some(AddressSetting::Listen));
         }
         let last = former.filter(|address| accepts(listening, address.ip()));
         let (log, mut is_logged) = (RetryLog::default(), false);

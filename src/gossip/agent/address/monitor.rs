@@ -12,6 +12,7 @@ use std::{
 use tokio::time::Instant;
 use weft_protocol::{
     fault::{FaultCode, FaultSubject, NodeFault},
+    front_end::FrontEnd,
     membership::{MemberStatus, MembershipConfig},
     model::NodeId,
     paths::{PathPlan, TunnelPlan},
@@ -362,7 +363,10 @@ impl AddressMonitor {
             return Ok(AddressFinding::Good);
         }
         let message = "no other member responds at its last known address";
-        let remedy = "if the addresses have changed, restart this node with --join ADDRESS, the current address of another member";
+        let remedy = format!(
+            "if the addresses have changed, restart this node with {} ADDRESS, the current address of another member",
+            self.settings.host.front_end().join
+        );
         let fault = FaultCode::OwnAddress.warning(FaultSubject::ThisNode, message);
         Ok(AddressFinding::Faulty(fault.with_remedy("; ", remedy)))
     }
@@ -373,22 +377,25 @@ impl AddressMonitor {
 
     fn unreachable(&self, source: IpAddr) -> AddressFinding {
         let address = self.advertised.address;
+        let front @ FrontEnd {
+            listen, advertise, ..
+        } = self.settings.host.front_end();
         let cause = match self.advertised.fixed_by {
-            Some(option) => format!(" (set by {option})"),
+            Some(setting) => format!(" (set by {})", setting.name(front)),
             None => String::new(),
         };
         let remedy = if !is_own(source) {
             format!(
-                "it is behind a router with NAT at {source}, and has no tunnel; all members must be daemons of weft 0.4.0 or later with WireGuard for that, or else forward UDP and TCP port {} in the router, and set --advertise {source}",
+                "it is behind a router with NAT at {source}, and has no tunnel; all members must be daemons of weft 0.4.0 or later with WireGuard for that, or else forward UDP and TCP port {} in the router, and set {advertise} {source}",
                 address.port()
             )
         } else if source == address.ip() {
             format!("open UDP and TCP port {} on this host", address.port())
         } else if self.advertised.listening.ip().is_loopback() {
-            format!("restart it with --listen {source}")
+            format!("restart it with {listen} {source}")
         } else {
             format!(
-                "its connections come from {source}; restart it with --advertise {source}, or with another address that they reach"
+                "its connections come from {source}; restart it with {advertise} {source}, or with another address that they reach"
             )
         };
         let message =
@@ -398,9 +405,13 @@ impl AddressMonitor {
 
     fn missing(&self) -> AddressFinding {
         let address = self.advertised.address.ip();
+        let front = self.settings.host.front_end();
         let remedy = match self.advertised.fixed_by {
-            Some(option) => format!("add it, or change {option}"),
-            None => "waiting for it, or for an address from which a member is reached; if all addresses have changed, restart this node with --join ADDRESS".to_owned(),
+            Some(setting) => format!("add it, or change {}", setting.name(front)),
+            None => format!(
+                "waiting for it, or for an address from which a member is reached; if all addresses have changed, restart this node with {} ADDRESS",
+                front.join
+            ),
         };
         let message = format!("no interface of this host has the address {address} of this node");
         problem(message, remedy)

@@ -182,6 +182,7 @@ impl LightNode {
             clock,
             self.settings.defects,
         );
+        agent.set_front_end(self.settings.host.front_end());
         tasks.agent = Some(agent.clone());
         agent
             .handle

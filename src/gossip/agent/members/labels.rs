@@ -21,6 +21,9 @@ use crate::{
     tables::{pending_removals::remove_entry, put_until_done},
 };
 
+/// A message in the log that is followed by the values of labels. A support bundle removes them, also in logs of earlier releases.
+pub const LABELS_CHANGED: &str = "labels of this node changed";
+
 impl Members {
     /// Returns the labels of this node.
     pub async fn labels(&self) -> Result<Labels, AgentError> {
@@ -53,7 +56,7 @@ impl Members {
                 self.remember_labels(before).await?;
                 return Err(error);
             }
-            tracing::info!(labels = %after, "labels of this node changed");
+            tracing::info!(labels = %after, "{LABELS_CHANGED}");
             *kept = Some(after.clone());
             self.agent.readiness.send_early_write().await?;
         }

@@ -2,7 +2,7 @@
 
 pub mod capabilities;
 mod former;
-mod labels;
+pub mod labels;
 pub(crate) mod namesakes;
 pub mod removed;
 mod watch;

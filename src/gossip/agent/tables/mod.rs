@@ -16,6 +16,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use weft_protocol::{
+    front_end::FrontEnd,
     model::{Key, NetworkId, TableName, Value},
     netdb::{EntryView, PutMode},
     watch::WatchFilter,
@@ -144,7 +145,11 @@ impl Tables {
         let readiness = &self.agent.readiness;
         match mode {
             PutMode::Upsert => readiness.wait_during_start(written.id()).await?,
-            PutMode::Create | PutMode::Update => readiness.require(written.id(), network).await?,
+            PutMode::Create | PutMode::Update => {
+                readiness
+                    .require(written.id(), network, self.agent.front_end())
+                    .await?;
+            }
         }
         self.agent.namesakes.until_predecessors_are_down().await?;
         self.write(network, written, table, operation).await
@@ -189,7 +194,10 @@ impl Tables {
         min_nodes: usize,
     ) -> Result<(Applied, usize), AgentError> {
         let id = self.written_network(network).await?.id();
-        self.agent.readiness.require_restored(id, network).await?;
+        self.agent
+            .readiness
+            .require_restored(id, network, self.agent.front_end())
+            .await?;
         self.agent.counted_barrier(id, limit, min_nodes).await
     }
 
@@ -229,7 +237,10 @@ impl Tables {
             Some(networks) => networks.find_readable(wanted).await?,
             None => NetworkId::BUILT_IN,
         };
-        self.agent.readiness.require(network, wanted).await?;
+        self.agent
+            .readiness
+            .require(network, wanted, self.agent.front_end())
+            .await?;
         Ok(network)
     }
 
@@ -260,7 +271,7 @@ impl Tables {
     ) -> Result<(), AgentError> {
         match self.writer.write(network, table, operation).await {
             Err(error @ AgentError::NotAttached(_)) => Err(AgentError::Named {
-                text: not_attached_text(name),
+                text: not_attached_text(name, self.agent.front_end()),
                 error: Box::new(error),
             }),
             written => written,
@@ -269,8 +280,10 @@ impl Tables {
 }
 
 /// Returns the text of [`AgentError::NotAttached`] for a network with a known name.
-pub fn not_attached_text(network: &str) -> String {
+pub fn not_attached_text(network: &str, front: &FrontEnd) -> String {
+    let hint = format!("; `weft network inspect {network}` shows its state");
     format!(
-        "this node has not attached to network {network} yet: try again; `weft network inspect {network}` shows its state"
+        "this node has not attached to network {network} yet: try again{}",
+        front.for_daemon(&hint)
     )
 }

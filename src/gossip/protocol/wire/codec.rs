@@ -8,14 +8,18 @@ use bincode::{BorrowDecode, Decode, Encode, config};
 /// Size limit of a decoded value in bytes: the largest stream frame.
 pub const DECODE_MAX: usize = 16 * 1024 * 1024;
 
+/// The beginning of each [`CodecError`]. Nodes of all releases search for it, so it must not change.
+#[doc(hidden)]
+pub const MALFORMED: &str = "malformed: ";
+
 /// Error of decoding received bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     /// The bytes are no valid value.
-    #[error("malformed: {0}")]
+    #[error("{MALFORMED}{0}")]
     Malformed(#[from] bincode::error::DecodeError),
     /// There are more bytes after the value.
-    #[error("malformed: {0} additional bytes after the value")]
+    #[error("{MALFORMED}{0} additional bytes after the value")]
     Trailing(usize),
 }
 
@@ -23,7 +27,7 @@ impl CodecError {
     /// Returns whether a text is that of this error, in any release. The rejection of a request has no code on the wire.
     #[doc(hidden)]
     pub fn matches_text(text: &str) -> bool {
-        text.starts_with("malformed: ")
+        text.starts_with(MALFORMED)
     }
 
     /// Returns whether a newer version may have written the value: it has an unknown enum variant. New versions only

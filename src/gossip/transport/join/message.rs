@@ -3,6 +3,7 @@
 use std::{fmt, net::SocketAddr};
 
 use bincode::{Decode, Encode};
+use weft_protocol::front_end::FrontEnd;
 use zeroize::Zeroize;
 
 use crate::core::{
@@ -117,9 +118,7 @@ pub enum JoinRefusal {
     #[error("the token is not valid for this cluster: run `weft token` on a member")]
     WrongToken,
     /// Another member has the name.
-    #[error(
-        "a member is already named {name}: choose another name with --name, or add --replace if this host replaces that node"
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     NameTaken {
         /// The name.
         name: Name,
@@ -152,9 +151,7 @@ pub enum JoinRefusal {
         reason: String,
     },
     /// The node to be replaced may be alive. Only a response to [`REPLACE_VERSION`].
-    #[error(
-        "the node named {name} is not down, so it is not replaced: stop it and repeat the command, or choose another name with --name. A member that is alone cannot confirm the failure: there, run `weft node rm {name}`, and join with the new token"
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     NotDown {
         /// The name.
         name: Name,
@@ -162,6 +159,30 @@ pub enum JoinRefusal {
 }
 
 impl JoinRefusal {
+    /// Returns the text with the settings of a front end.
+    #[doc(hidden)]
+    pub fn text_for(&self, front: &FrontEnd) -> String {
+        match self {
+            Self::NameTaken { name } => format!(
+                "a member is already named {name}: choose another name with {name_setting}, or add {replace} if this host replaces that node",
+                name_setting = front.name,
+                replace = front.replace
+            ),
+            Self::NotDown { name } => format!(
+                "the node named {name} is not down, so it is not replaced: stop it and repeat the command, or choose another name with {name_setting}. A member that is alone cannot confirm the failure: there, run `weft node rm {name}`, and join with the new token",
+                name_setting = front.name
+            ),
+            // It has no variant of its own, because the enum is released.
+            Self::Malformed { reason } if self.is_behind_nat() => reason.clone(),
+            Self::WrongToken
+            | Self::IdTaken
+            | Self::NoLeader
+            | Self::Busy
+            | Self::Version { .. }
+            | Self::Malformed { .. } => self.to_string(),
+        }
+    }
+
     /// Returns the refusal of a cluster with a policy. Earlier releases print it, and later ones compare it, so it must not change.
     #[doc(hidden)]
     pub fn needs_policy() -> Self {
@@ -193,22 +214,6 @@ impl JoinRefusal {
     #[doc(hidden)]
     pub fn is_behind_nat(&self) -> bool {
         matches!(self, Self::Malformed { reason } if reason.starts_with(BEHIND_NAT))
-    }
-
-    /// Returns the text for users. [`Self::behind_nat`] has no variant of its own, because the enum is released.
-    #[doc(hidden)]
-    pub fn text(&self) -> String {
-        match self {
-            Self::Malformed { reason } if self.is_behind_nat() => reason.clone(),
-            Self::WrongToken
-            | Self::NameTaken { .. }
-            | Self::IdTaken
-            | Self::NoLeader
-            | Self::Busy
-            | Self::Version { .. }
-            | Self::Malformed { .. }
-            | Self::NotDown { .. } => self.to_string(),
-        }
     }
 
     /// Returns whether a retry is useless.

@@ -19,6 +19,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 use tokio_rustls::TlsConnector;
+use weft_protocol::front_end::FrontEnd;
 use zeroize::Zeroizing;
 
 use super::{
@@ -90,12 +91,10 @@ pub enum JoinError {
     #[error("no seed to join: specify a member with --join HOST:PORT")]
     NoSeeds,
     /// The cluster rejected the join permanently.
-    #[error("{}", .0.text())]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     Refused(JoinRefusal),
     /// The seed runs release 0.1.0, which cannot replace a node.
-    #[error(
-        "{seed} runs an older version, which cannot replace a node: run `weft node rm {name} --keep-token` on a member, then join without --replace"
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     CannotReplace {
         /// The seed.
         seed: SocketAddr,
@@ -103,9 +102,7 @@ pub enum JoinError {
         name: Name,
     },
     /// No seed belongs to the cluster of the token.
-    #[error(
-        "{seed} does not belong to the cluster of the token, or its certificate authority was replaced after the token was created: check --join, or run `weft token` there for a new token"
-    )]
+    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
     ForeignSeed {
         /// The last such seed.
         seed: SocketAddr,
@@ -129,6 +126,27 @@ pub enum JoinError {
         /// The last error of each seed.
         tried: Vec<(SocketAddr, String)>,
     },
+}
+
+impl JoinError {
+    /// Returns the text with the settings of a front end.
+    #[doc(hidden)]
+    pub fn text_for(&self, front: &FrontEnd) -> String {
+        match self {
+            Self::CannotReplace { seed, name } => format!(
+                "{seed} runs an older version, which cannot replace a node: run `weft node rm {name} --keep-token` on a member, then join without {replace}",
+                replace = front.replace
+            ),
+            Self::ForeignSeed { seed } => format!(
+                "{seed} does not belong to the cluster of the token, or its certificate authority was replaced after the token was created: check {join}, or run `weft token` there for a new token",
+                join = front.join
+            ),
+            Self::Refused(refusal) => refusal.text_for(front),
+            Self::NoSeeds | Self::BadAdmission { .. } | Self::Trust(..) | Self::GaveUp { .. } => {
+                self.to_string()
+            }
+        }
+    }
 }
 
 /// The seeds that have failed so far.

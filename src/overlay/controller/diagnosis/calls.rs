@@ -24,7 +24,7 @@ use weft_rules::{
 };
 use weft_transport::{
     Handle,
-    streams::{Dialer, StreamError},
+    streams::{CallRejection, Dialer, StreamError},
 };
 
 use super::{DiagnosisInputs, light_nodes, observation::Observation};
@@ -131,7 +131,7 @@ impl AskedMember {
 /// The answers of this node. They may need further questions, so the client cannot own them.
 pub(crate) trait DiagnosisAnswers: Send + Sync {
     /// Answers a [`DiagnosisQuery`] of a member.
-    fn answer<'a>(&'a self, query: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, String>>;
+    fn answer<'a>(&'a self, query: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, CallRejection>>;
 }
 
 /// Asks the members, this node included.
@@ -270,7 +270,10 @@ impl DiagnosisClient {
         let query = serde_json::to_vec(query).expect("these types have string keys");
         if member.ours {
             let own = self.own.upgrade().ok_or(AskError::Down)?;
-            return own.answer(&query).await.map_err(AskError::Failed);
+            return own
+                .answer(&query)
+                .await
+                .map_err(|CallRejection(why)| AskError::Failed(why));
         }
         let request = MemberRequest::Diagnose(query);
         let answer = self.cluster.call(member.node, member.addr, &request, limit);

@@ -91,7 +91,7 @@ pub async fn check_host(setup: &HostSetup) -> Diagnosis {
 }
 
 /// Reads the setup of this host, and measures its tunnels.
-pub(crate) struct HostInspector {
+pub struct HostInspector {
     context: Context,
     handle: Handle,
     registry: Arc<Registry>,
@@ -162,11 +162,11 @@ impl HostInspector {
         })
     }
 
-    pub(crate) fn set_listeners(&self, listeners: DaemonListeners) {
+    pub fn set_listeners(&self, listeners: DaemonListeners) {
         self.gossip_faults.listeners.get_or_init(|| listeners);
     }
 
-    pub(crate) async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
+    pub async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
         Ok(self
             .own_host()
             .await?

@@ -39,6 +39,7 @@ use weft_cluster::{
 };
 use weft_core::model::NodeId;
 use weft_dns::SandboxDns;
+use weft_transport::streams::CallRejection;
 
 use self::{
     arrivals::ArrivalSurvey,
@@ -100,13 +101,15 @@ pub(super) struct DiagnosisInputs<'a> {
 }
 
 /// Connects the parts of the diagnosis, and passes each question to one of them.
-pub(super) struct Diagnostics {
+pub struct Diagnostics {
     client: Arc<DiagnosisClient>,
-    pub(super) host: Arc<HostInspector>,
+    /// The checks of the host.
+    pub host: Arc<HostInspector>,
     sandboxes: Arc<ProbeSandboxes>,
     observer: Arc<PacketObserver>,
     ports: Arc<PortChecks>,
-    pub(super) doctor: Arc<NodeDoctor>,
+    /// The checks of this node.
+    pub doctor: Arc<NodeDoctor>,
     pub(super) survey: Arc<ClusterSurvey>,
     pub(super) tracer: Arc<ConnectionTracer>,
     pub(super) verifier: Arc<ReplicaVerifier>,
@@ -166,13 +169,15 @@ impl Diagnostics {
 }
 
 impl DiagnosisAnswers for Diagnostics {
-    fn answer<'a>(&'a self, query: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, String>> {
-        fn encode(answer: Result<impl Serialize, ControllerError>) -> Result<Vec<u8>, String> {
-            let answer = answer.map_err(|error| error.to_string())?;
-            serde_json::to_vec(&answer).map_err(|error| error.to_string())
+    fn answer<'a>(&'a self, query: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, CallRejection>> {
+        fn encode(
+            answer: Result<impl Serialize, ControllerError>,
+        ) -> Result<Vec<u8>, CallRejection> {
+            let answer = answer.map_err(|error| CallRejection(error.to_string()))?;
+            serde_json::to_vec(&answer).map_err(|error| CallRejection(error.to_string()))
         }
         Box::pin(async move {
-            match serde_json::from_slice(query).map_err(|error| error.to_string())? {
+            match serde_json::from_slice(query).map_err(|error| CallRejection(error.to_string()))? {
                 DiagnosisQuery::Report {
                     tunnels,
                     depth,

@@ -77,7 +77,7 @@ struct Measured {
 }
 
 /// Combines all checks of this node.
-pub(crate) struct NodeDoctor {
+pub struct NodeDoctor {
     pub(super) context: Context,
     pub(super) handle: Handle,
     raft: Raft,
@@ -131,7 +131,7 @@ impl NodeDoctor {
         })
     }
 
-    pub(crate) fn set_socket_files(&self, sockets: Vec<PathBuf>) {
+    pub fn set_socket_files(&self, sockets: Vec<PathBuf>) {
         self.sockets.get_or_init(|| sockets);
     }
 
@@ -418,7 +418,7 @@ impl NodeDoctor {
         })
     }
 
-    pub(crate) async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
+    pub async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
         let measured = self
             .host
             .measure_tunnels(None, usize::MAX, ProbeDepth::Reachability);

@@ -11,7 +11,10 @@ use weft_cluster::{
         faults::{FaultInputs, FaultSource, FoundFaults, log_fault},
     },
 };
-use weft_core::model::{Name, NetworkId, NodeId};
+use weft_core::{
+    model::{Name, NetworkId, NodeId},
+    phrases::OF_NETWORK,
+};
 use weft_dataplane::WIREGUARD_INTERFACE;
 use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
 use weft_rules::{
@@ -116,7 +119,7 @@ impl WarningNames {
         let network = self.networks.get(&id);
         let network = network.map_or_else(|| id.to_string(), Name::to_string);
         let message = format!(
-            "containers in different subnets of network {network} cannot reach each other through this host, because /proc/sys is \
+            "containers in different subnets{OF_NETWORK}{network} cannot reach each other through this host, because /proc/sys is \
              read-only"
         );
         let remedy = "run the daemon with a writable /proc/sys (in a container: --privileged)";

@@ -39,7 +39,9 @@ impl Services {
             }
             if Instant::now() >= deadline {
                 let subject = format!("the backends of service {}", record.name);
-                return Err(not_synced(network.id, &subject).into());
+                return Err(
+                    not_synced(network.id, &subject, self.context.agent().front_end()).into(),
+                );
             }
             sleep(CHECK_EVERY).await;
         };

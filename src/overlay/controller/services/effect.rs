@@ -8,7 +8,7 @@ use weft_cluster::{
     ControllerError, ServiceError,
     calls::{
         AskError, RequestLoad,
-        requests::{EffectQuery, MemberRequest, PortAnswer, PortQuery},
+        requests::{EffectAnswer, EffectQuery, MemberRequest, NotInEffect, PortAnswer, PortQuery},
     },
 };
 use weft_core::model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord};
@@ -87,13 +87,15 @@ impl Services {
         let checked = async move { hosts.check_ports(&query).await };
         let answer = timeout(APPLY_WITHIN, self.context.run_to_completion(checked)).await;
         let answer = answer.map_err(|_late| {
-            format!("the ports are not checked after {APPLY_WITHIN:?}: see the log there")
+            NotInEffect(format!(
+                "the ports are not checked after {APPLY_WITHIN:?}: see the log there"
+            ))
         })?;
-        answer.map_err(|error| error.to_string())?
+        answer?
     }
 
     async fn ask_node(&self, member: MemberView, query: &EffectQuery) -> Result<(), AskError> {
-        let answer: Result<(), String> = if member.ours {
+        let answer: EffectAnswer = if member.ours {
             self.until_in_effect(query).await
         } else {
             let request = MemberRequest::Effect(query.clone());
@@ -101,7 +103,7 @@ impl Services {
                 .ask(member.node, member.addr, &request, ANSWER_WITHIN)
                 .await?
         };
-        answer.map_err(AskError::Failed)
+        answer.map_err(AskError::from)
     }
 
     async fn ask_node_for_ports(
@@ -113,7 +115,7 @@ impl Services {
             return self
                 .answer_ports(query.clone())
                 .await
-                .map_err(AskError::Failed);
+                .map_err(AskError::from);
         }
         let request = MemberRequest::Ports(query.clone());
         let call =
@@ -122,19 +124,19 @@ impl Services {
         match call.await {
             // A node of release 0.3.0 reports a port in use when it applies the service.
             Err(AskError::TooOld(_)) => Ok(query.ports.clone()),
-            answer => answer?.map_err(AskError::Failed),
+            answer => answer?.map_err(AskError::from),
         }
     }
 
     /// Waits until this node has applied a change. Otherwise returns the reason.
-    pub(crate) async fn until_in_effect(&self, query: &EffectQuery) -> Result<(), String> {
+    pub(crate) async fn until_in_effect(&self, query: &EffectQuery) -> EffectAnswer {
         let late = format!("it is not applied after {APPLY_WITHIN:?}: see the log there");
         let applied = timeout(APPLY_WITHIN, self.apply(query).boxed()).await;
-        applied.unwrap_or(Err(late))
+        applied.unwrap_or(Err(NotInEffect(late)))
     }
 
     /// Can be dropped: each step that changes the kernel or a process runs in a task of its own.
-    async fn apply(&self, query: &EffectQuery) -> Result<(), String> {
+    async fn apply(&self, query: &EffectQuery) -> EffectAnswer {
         match query {
             EffectQuery::Service(key, record) => {
                 let record = record
@@ -160,7 +162,7 @@ impl Services {
                     report
                         .of_service(key)
                         .filter(|_| is_published)
-                        .map_or(Ok(()), Err)?;
+                        .map_or(Ok(()), |reason| Err(NotInEffect(reason)))?;
                     self.has_applied(key, record.as_ref()).await?;
                     while is_published && !self.are_ports_served(key.0).await? {
                         sleep(CHECK_EVERY).await;
@@ -180,7 +182,9 @@ impl Services {
                     sleep(CHECK_EVERY).await;
                 }
                 let report = self.reconcile_hosts(*network).await?;
-                report.of_network(*network).map_or(Ok(()), Err)
+                report
+                    .of_network(*network)
+                    .map_or(Ok(()), |reason| Err(NotInEffect(reason)))
             }
         }
     }
@@ -189,29 +193,29 @@ impl Services {
         &self,
         key: &(NetworkId, Name),
         record: Option<&ServiceRecord>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, NotInEffect> {
         let balancers = self.balancers.clone();
         let key = key.clone();
         let record = record.cloned();
         let applied = async move { balancers.has_applied(&key, record.as_ref()).await };
         let applied = self.context.run_in_task(applied.boxed()).await;
-        applied.map_err(|error| error.to_string())?
+        applied?
     }
 
     /// Updates the process of the published ports of a network, and returns whether it serves them.
-    pub(crate) async fn are_ports_served(&self, network: NetworkId) -> Result<bool, String> {
+    pub(crate) async fn are_ports_served(&self, network: NetworkId) -> Result<bool, NotInEffect> {
         let ports = self.hosts.ports.clone();
         let served = async move { ports.is_served(network).await };
         let served = self.context.run_in_task(served.boxed()).await;
-        served.map_err(|error| error.to_string())?
+        served?
     }
 
-    async fn reconcile_hosts(&self, network: NetworkId) -> Result<HostReport, String> {
+    async fn reconcile_hosts(&self, network: NetworkId) -> Result<HostReport, NotInEffect> {
         let hosts = self.hosts.clone();
         let report = self
             .context
             .run_to_completion(async move { hosts.reconcile().await });
-        let report = report.await.map_err(|error| error.to_string())?;
+        let report = report.await?;
         // Other nodes send no replies to a host that they do not know. A node that does not confirm it fails its own check.
         let _ = self.context.barrier(network, KNOWN_WITHIN).await;
         Ok(report)

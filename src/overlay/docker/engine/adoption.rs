@@ -28,8 +28,8 @@ use super::{
 use crate::{
     creations::Creations,
     definition::{
-        DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
-        given_options, needs_encryption, network_options, usage,
+        DEFINITION_OPTION, Difference, NETWORK_OPTION, NetworkDefinition, check_options,
+        describe_difference, given_options, needs_encryption, network_options, usage,
     },
 };
 
@@ -244,7 +244,7 @@ impl NetworkAdoption {
                     return Ok(updated.network);
                 }
                 Err(error @ ControllerError::Driver(_)) => {
-                    format!("it cannot be changed ({error})")
+                    Difference::Unchangeable(Box::new(error))
                 }
                 Err(error) => return Err(error.into()),
             },
@@ -278,12 +278,12 @@ impl NetworkAdoption {
     }
 
     /// Describes what the cluster's network lacks. An automatic subnet may differ.
-    fn difference(&self, network: &EngineNetwork, record: &NetworkRecord) -> Option<String> {
+    fn difference(&self, network: &EngineNetwork, record: &NetworkRecord) -> Option<Difference> {
         let mut others = other_subnets(network, record).into_iter();
         let chosen = others.find(|other| !self.creations.is_automatic(*other));
-        let subnet =
-            chosen.map(|chosen| format!("it does not have the subnet {chosen} with this gateway"));
-        check_settings(network, record).err().or(subnet)
+        check_settings(network, record)
+            .err()
+            .or(chosen.map(Difference::Subnet))
     }
 
     async fn find(&self, name: &Name) -> Result<Option<NetworkRecord>, ControllerError> {
@@ -469,7 +469,7 @@ pub(super) fn definition_of(network: &EngineNetwork) -> NetworkDefinition {
 }
 
 /// Checks everything but the subnets. Returns the difference otherwise.
-fn check_settings(network: &EngineNetwork, record: &NetworkRecord) -> Result<(), String> {
+fn check_settings(network: &EngineNetwork, record: &NetworkRecord) -> Result<(), Difference> {
     check_options(record, &network.options, network.internal)?;
     let families: BTreeSet<Family> = record.families().collect();
     if network
@@ -477,20 +477,18 @@ fn check_settings(network: &EngineNetwork, record: &NetworkRecord) -> Result<(),
         .iter()
         .any(|subnet| !families.contains(&Family::of(subnet.0.addr())))
     {
-        return Err("it lacks an address family".to_owned());
+        return Err(Difference::Family);
     }
     // A network with an explicit name is an additional one, which may differ in these.
     if network.named_network().is_some() {
         return Ok(());
     }
     if network.internal && !is_internal(&record.options) {
-        return Err("it is not internal".to_owned());
+        return Err(Difference::NotInternal);
     }
     let defined = NetworkDefinition::of(record).unwrap_or_default().ranges;
     match definition_of(network).ranges.difference(&defined).next() {
-        Some(range) => Err(format!(
-            "it does not have the range or auxiliary address {range}"
-        )),
+        Some(range) => Err(Difference::Range(range.to_string())),
         None => Ok(()),
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_controller::{Controller, Faults};
-use weft_core::model::printable;
+use weft_core::{model::printable, phrases::IN_USE_BY};
 use weft_plugin::{CallError, Client};
 use weft_transport::clock::wall;
 
@@ -39,8 +39,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Time limit of a request. A start may wait two minutes for a leader.
 const START_MAX: Duration = Duration::from_secs(180);
-/// A part of Weft's errors about a fixed address. The engine passes on only their text.
-const ADDRESS_IN_USE: &str = " is in use by ";
 /// The end of Weft's errors about a fixed address that a lost host may still use.
 pub(crate) const ADDRESS_WAIT: &str =
     "a container with a restart policy starts by itself when the address is free";
@@ -175,7 +173,7 @@ impl FailedStarts {
                     Ok(_) => {}
                     // As on a bridge. It must not take the address when its successor on another host restarts.
                     Err(error)
-                        if error.to_string().contains(ADDRESS_IN_USE)
+                        if error.to_string().contains(IN_USE_BY)
                             && *signals.is_released.borrow() =>
                     {
                         self.add_conflict(&id, &container, signals);
@@ -286,8 +284,7 @@ impl FailedStarts {
             return Ok(false);
         }
         let failed_at = files.written_at(&listed.id).await;
-        if has_error(container, ADDRESS_IN_USE) && failed_at.is_some_and(|at| at < signals.created)
-        {
+        if has_error(container, IN_USE_BY) && failed_at.is_some_and(|at| at < signals.created) {
             self.add_conflict(&listed.id, container, signals);
             return Ok(false);
         }

@@ -207,6 +207,9 @@ impl PluginCallError {
     }
 
     fn text(self) -> String {
+        if let Self::Controller(error @ ControllerError::NotReserved { .. }) = self {
+            return format!("{error}; create the Docker network with `--ipam-driver weft`");
+        }
         if let Self::Controller(error) = self {
             // The conversion also logs internal errors.
             return Failure::from(error).message;

@@ -166,15 +166,15 @@ impl Encryption {
         self.port
     }
 
-    /// Sets up the interface for a network. Returns why that failed.
-    pub(super) async fn add_network(&self, network: NetworkId) -> Result<(), String> {
+    /// Sets up the interface for a network. Returns the reason if it does not work.
+    pub(super) async fn add_network(&self, network: NetworkId) -> Option<String> {
         let mut state = self.state.lock().await;
         let is_first = !state.needs_interface();
         state.networks.insert(network);
         if is_first || state.failure.is_some() {
             self.reconcile(&mut state).await;
         }
-        state.failure.clone().map_or(Ok(()), Err)
+        state.failure.clone()
     }
 
     pub(super) async fn remove_network(&self, network: NetworkId) {

@@ -240,11 +240,11 @@ impl Overlay {
     }
 
     async fn prepare_encryption(&self, network: &NetworkRecord) -> Result<(), DriverError> {
-        let prepared = match &self.encryption {
+        let failure = match &self.encryption {
             Ok(encryption) => encryption.add_network(network.id).await,
-            Err(reason) => Err(reason.clone()),
+            Err(reason) => Some(reason.clone()),
         };
-        prepared.map_err(|reason| cannot_encrypt(network, &reason))
+        failure.map_or(Ok(()), |reason| Err(cannot_encrypt(network, &reason)))
     }
 
     async fn join_now(&self, endpoint: &EndpointRecord) -> Result<Joined, DriverError> {

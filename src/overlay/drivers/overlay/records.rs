@@ -1,11 +1,13 @@
 //! Validates the peer records of other nodes in the table `overlay_peers`.
 
+use std::net::IpAddr;
+
 use weft_core::{
     model::{NodeId, PeerRecord, Value},
-    tables::OVERLAY_PEERS,
+    tables::{OVERLAY_PEERS, RowError},
 };
 use weft_driver::TableEvent;
-use weft_rules::overlay::{check_peer, wireguard_node};
+use weft_rules::overlay::{PeerError, check_peer, wireguard_node};
 
 use super::network::OverlayNetworkState;
 
@@ -27,13 +29,22 @@ pub(super) fn handle_event(state: &mut OverlayNetworkState, event: &TableEvent) 
     state.overlay.handle_peer(endpoint, peer);
 }
 
-fn read_peer(owner: NodeId, value: &Value) -> Result<PeerRecord, String> {
-    let peer = OVERLAY_PEERS
-        .read_record(value)
-        .map_err(|malformed| malformed.to_string())?;
-    check_peer(&peer).map_err(|unusable| unusable.to_string())?;
+/// Why the record of a peer is ignored.
+#[derive(Debug, thiserror::Error)]
+enum InvalidRecord {
+    #[error(transparent)]
+    Malformed(#[from] RowError),
+    #[error(transparent)]
+    Unusable(#[from] PeerError),
+    #[error("{0} is the address of another node")]
+    ForeignAddress(IpAddr),
+}
+
+fn read_peer(owner: NodeId, value: &Value) -> Result<PeerRecord, InvalidRecord> {
+    let peer = OVERLAY_PEERS.read_record(value)?;
+    check_peer(&peer)?;
     if wireguard_node(peer.vtep).is_some_and(|node| node != owner) {
-        return Err(format!("{} is the address of another node", peer.vtep.0));
+        return Err(InvalidRecord::ForeignAddress(peer.vtep.0));
     }
     Ok(peer)
 }

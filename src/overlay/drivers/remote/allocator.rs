@@ -13,6 +13,7 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
     keys,
     model::{NetworkId, NetworkRecord},
+    phrases::OTHER_OPTIONS,
 };
 use weft_driver::{ALLOCATED, Allocation, DriverError, NetworkAllocator, Options, reject_change};
 use weft_plugin::CallError;
@@ -20,6 +21,7 @@ use weft_plugin::CallError;
 use super::{
     link::{PluginSession, means_already_exists},
     message::{AllocateNetwork, AllocateReply, EmptyReply, NetworkCall},
+    reply_error::ReplyError,
 };
 use crate::former_names::former_names;
 
@@ -99,7 +101,7 @@ impl RemoteAllocator {
                 let mut answered = reply.options.iter();
                 if answered.any(|(name, value)| options.get(name) != Some(value)) {
                     tracing::warn!(driver = self.link.name(), network = %network.name, answered = ?reply.options,
-                        "an allocator returned other options than the network has; they are ignored");
+                        "{OTHER_OPTIONS}; they are ignored");
                 }
             }
             Err(CallError::NotImplemented { .. }) => {}
@@ -140,15 +142,13 @@ impl RemoteAllocator {
     }
 }
 
-fn check(options: &Options) -> Result<(), String> {
+fn check(options: &Options) -> Result<(), ReplyError> {
     if options.len() > OPTIONS_MAX {
         let count = options.len();
-        return Err(format!(
-            "{count} options: at most {OPTIONS_MAX} are allowed"
-        ));
+        return Err(ReplyError::TooMany(count, "options", OPTIONS_MAX));
     }
     match options.keys().find(|name| name.starts_with(OPTION_PREFIX)) {
-        Some(own) => Err(format!("option {own:?} is Weft's own")),
+        Some(own) => Err(ReplyError::OwnOption(own.clone())),
         None => Ok(()),
     }
 }

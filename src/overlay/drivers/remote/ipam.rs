@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     net::IpAddr,
     sync::{Once, PoisonError},
 };
@@ -20,7 +21,7 @@ use weft_driver::{
 };
 use weft_plugin::{CallError, Client};
 
-use super::{link::PluginSession, message::EmptyReply};
+use super::{link::PluginSession, message::EmptyReply, reply_error::ReplyError};
 use crate::former_names::former_names;
 
 /// In the `Data` of a pool: its gateway. In the options of an address request: the address is for the gateway.
@@ -128,7 +129,7 @@ impl RemoteIpam {
         })
     }
 
-    fn protocol_error(&self, method: &str, wrong: &str) -> IpamError {
+    fn protocol_error(&self, method: &str, wrong: impl Display) -> IpamError {
         self.link.protocol_error(method, wrong).into()
     }
 
@@ -238,28 +239,29 @@ impl RemoteIpam {
 }
 
 /// Validates the pool in a response: its prefix, and its gateway, which must be in the prefix.
-fn read_pool(reply: &PoolReply, request: &PoolRequest) -> Result<Pool, String> {
+fn read_pool(reply: &PoolReply, request: &PoolRequest) -> Result<Pool, ReplyError> {
     let prefix: IpNet = reply
         .pool
         .parse()
-        .map_err(|error| format!("pool {:?}: {error}", reply.pool))?;
+        .map_err(|error| ReplyError::field(format!("pool {:?}", reply.pool), error))?;
     let prefix = Prefix(prefix.trunc());
     if let Some(wanted) = request.pool.filter(|wanted| wanted.0.trunc() != prefix.0) {
-        return Err(format!("it returned {prefix} when asked for {wanted}"));
+        return Err(ReplyError::OtherPool(prefix, wanted));
     }
     if prefix.0.addr().is_ipv6() != request.v6 {
-        return Err(format!("{prefix} belongs to the other address family"));
+        return Err(ReplyError::OtherFamily(prefix.to_string()));
     }
     let gateway = match reply.data.get(GATEWAY).filter(|text| !text.is_empty()) {
         Some(text) => {
             let gateway: Result<IpNet, _> = text.parse();
-            let gateway = gateway.map_err(|error| format!("gateway {text:?}: {error}"))?;
+            let gateway =
+                gateway.map_err(|error| ReplyError::field(format!("gateway {text:?}"), error))?;
             Some(gateway.addr())
         }
         None => None,
     };
     if let Some(outside) = gateway.filter(|gateway| !prefix.0.contains(gateway)) {
-        return Err(format!("gateway {outside} is not in its pool {prefix}"));
+        return Err(ReplyError::GatewayOutside(outside, prefix));
     }
     Ok(Pool {
         id: reply.pool_id.clone(),

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     sync::PoisonError,
     time::Duration,
 };
@@ -266,7 +267,7 @@ impl PluginSession {
     }
 
     /// Returns the error for an invalid response.
-    pub(super) fn protocol_error(&self, method: &str, wrong: &str) -> DriverError {
+    pub(super) fn protocol_error(&self, method: &str, wrong: impl Display) -> DriverError {
         DriverError::Protocol {
             driver: self.name.clone(),
             reason: printable(&format!("{}: {wrong}", self.qualified_method(method))),

@@ -17,6 +17,8 @@ use weft_core::{
 };
 use weft_driver::NodePlace;
 
+use super::reply_error::ReplyError;
+
 type UserOptions<'a> = BTreeMap<&'a String, &'a String>;
 
 /// Returns the options without those that become [`IpamData`].
@@ -304,17 +306,17 @@ impl Interface {
     }
 
     /// Returns the MAC address that a plugin has chosen.
-    pub(super) fn mac(&self) -> Result<Option<Mac>, String> {
+    pub(super) fn mac(&self) -> Result<Option<Mac>, ReplyError> {
         let text = &self.mac_address;
         let mac = (!text.is_empty()).then(|| text.parse()).transpose();
-        mac.map_err(|error| format!("MAC address {text:?}: {error}"))
+        mac.map_err(|error| ReplyError::field(format!("MAC address {text:?}"), error))
     }
 
     /// Returns the IP addresses that a plugin assigns to an endpoint. It must not change existing ones.
     pub(super) fn assigned_addresses(
         &self,
         endpoint: &EndpointRecord,
-    ) -> Result<Vec<Prefix>, String> {
+    ) -> Result<Vec<Prefix>, ReplyError> {
         let mut given = Vec::new();
         for (text, is_v6) in [(&self.address, false), (&self.address_ipv6, true)] {
             if text.is_empty() {
@@ -322,15 +324,13 @@ impl Interface {
             }
             let mut has = endpoint.addresses();
             if has.any(|has| has.0.addr().is_ipv6() == is_v6) {
-                return Err("it changed an assigned IP or MAC address".to_owned());
+                return Err(ReplyError::ChangedAddress);
             }
             let address: IpNet = text
                 .parse()
-                .map_err(|error| format!("address {text:?}: {error}"))?;
+                .map_err(|error| ReplyError::field(format!("address {text:?}"), error))?;
             if address.addr().is_ipv6() != is_v6 {
-                return Err(format!(
-                    "address {text:?} belongs to the other address family"
-                ));
+                return Err(ReplyError::OtherFamily(format!("address {text:?}")));
             }
             given.push(Prefix(address));
         }

@@ -16,6 +16,7 @@ mod link;
 mod message;
 mod nodes;
 mod plugins;
+mod reply_error;
 mod sandbox;
 mod stale;
 mod steps;
@@ -135,7 +136,7 @@ impl Remote {
             &[]
         };
         let cluster_tables = cluster_tables::read_interests(requested)
-            .map_err(|error| link.protocol_error("GetCapabilities", &error.to_string()))?;
+            .map_err(|error| link.protocol_error("GetCapabilities", error))?;
         Ok(Self {
             checks_endpoints: receives_entries && response.stale_entries,
             updates_networks: has_tables && response.update_network,
@@ -199,7 +200,7 @@ impl Remote {
                 );
                 match existing {
                     IfExists::Keep => serde_json::from_value(serde_json::json!({}))
-                        .map_err(|error| self.link.protocol_error(method, &error.to_string())),
+                        .map_err(|error| self.link.protocol_error(method, error)),
                     IfExists::Recreate => {
                         self.link.undo(undo_method, undo_request).await;
                         self.link.call(method, request).await

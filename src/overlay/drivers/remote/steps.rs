@@ -12,6 +12,7 @@ use super::{
         CreateEndpoint, CreateNetwork, EmptyReply, EndpointCall, ExternalConnectivity,
         GwAllocCheck, GwAllocReply, InterfaceReply, Join, JoinReply, NetworkCall, NetworkReply,
     },
+    reply_error::ReplyError,
     sandbox::has_link,
     tables::{self, Interests},
 };
@@ -165,7 +166,7 @@ impl Remote {
         Ok(joined)
     }
 
-    fn read(&self, reply: &JoinReply) -> Result<Joined, String> {
+    fn read(&self, reply: &JoinReply) -> Result<Joined, ReplyError> {
         let mut gateways = Vec::new();
         for text in [&reply.gateway, &reply.gateway_ipv6] {
             if !text.is_empty() {
@@ -175,15 +176,16 @@ impl Remote {
         let mut routes = Vec::new();
         for route in &reply.static_routes {
             let destination = route.destination.parse();
-            let destination = destination
-                .map_err(|error| format!("route to {:?}: {error}", route.destination))?;
+            let destination = destination.map_err(|error| {
+                ReplyError::field(format!("route to {:?}", route.destination), error)
+            })?;
             routes.push(Route {
                 destination: Prefix(destination),
                 // Type 0 uses a gateway, type 1 is on the link.
                 via: match route.route_type {
                     0 => Some(address(&route.next_hop)?),
                     1 => None,
-                    other => return Err(format!("{other} is not a valid route type")),
+                    other => return Err(ReplyError::RouteType(other)),
                 },
             });
         }
@@ -277,7 +279,7 @@ impl Remote {
     }
 }
 
-fn address(text: &str) -> Result<IpAddr, String> {
+fn address(text: &str) -> Result<IpAddr, ReplyError> {
     let address = text.parse();
-    address.map_err(|error| format!("address {text:?}: {error}"))
+    address.map_err(|error| ReplyError::field(format!("address {text:?}"), error))
 }

@@ -11,9 +11,12 @@ use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use weft_core::model::{EndpointId, Key, TableEntry, TableName, Value};
 use weft_driver::{Decoded, EventBatch, ObjectType, Position, Progress, TableEvent, TableInterest};
 
-use super::message::{
-    DecodeReply, DecodeTableEntry, EntryReply, EventNotify, EventRecord, EventReply, NetworkReply,
-    TableReply, network_id,
+use super::{
+    message::{
+        DecodeReply, DecodeTableEntry, EntryReply, EventNotify, EventRecord, EventReply,
+        NetworkReply, TableReply, network_id,
+    },
+    reply_error::ReplyError,
 };
 
 /// Maximum number of tables of a network that a driver can receive.
@@ -30,16 +33,17 @@ pub(super) struct Interests {
     pub(super) position: Option<Position>,
 }
 
-pub(super) fn read_interests(reply: NetworkReply) -> Result<Interests, String> {
+pub(super) fn read_interests(reply: NetworkReply) -> Result<Interests, ReplyError> {
     if reply.tables.len() > TABLES_MAX {
         let count = reply.tables.len();
-        return Err(format!("{count} tables: at most {TABLES_MAX} are allowed"));
+        return Err(ReplyError::TooMany(count, "tables", TABLES_MAX));
     }
     let tables = reply.tables.iter().map(read_table);
     let position = match reply.position {
         Some(at) => {
             let stream = u64::from_str_radix(&at.stream, 16);
-            let stream = stream.map_err(|error| format!("stream {:?}: {error}", at.stream))?;
+            let stream = stream
+                .map_err(|error| ReplyError::field(format!("stream {:?}", at.stream), error))?;
             let revision = at.revision;
             Some(Position { stream, revision })
         }
@@ -51,47 +55,50 @@ pub(super) fn read_interests(reply: NetworkReply) -> Result<Interests, String> {
     })
 }
 
-fn read_table(reply: &TableReply) -> Result<TableInterest, String> {
+fn read_table(reply: &TableReply) -> Result<TableInterest, ReplyError> {
     let table = TableName::new(&reply.name);
-    let table = table.map_err(|error| format!("table {:?}: {error}", reply.name))?;
+    let table =
+        table.map_err(|error| ReplyError::field(format!("table {:?}", reply.name), error))?;
     let object = ObjectType::try_from(reply.object_type);
-    let object = object.map_err(|error| format!("table {table}: {error}"))?;
+    let object = object.map_err(|error| ReplyError::field(format!("table {table}"), error))?;
     Ok(TableInterest { table, object })
 }
 
-pub(super) fn read_entries(replies: &[EntryReply]) -> Result<Vec<TableEntry>, String> {
+pub(super) fn read_entries(replies: &[EntryReply]) -> Result<Vec<TableEntry>, ReplyError> {
     if replies.len() > ENTRIES_MAX {
         let count = replies.len();
-        return Err(format!(
-            "{count} table entries: at most {ENTRIES_MAX} are allowed"
-        ));
+        return Err(ReplyError::TooMany(count, "table entries", ENTRIES_MAX));
     }
     let mut places = BTreeSet::new();
     let mut entries = Vec::new();
     for reply in replies {
         let entry = read_entry(reply)?;
         if !places.insert((entry.table.clone(), entry.key.clone())) {
-            let table = &entry.table;
-            return Err(format!("table {table} has the key {:?} twice", reply.key));
+            return Err(ReplyError::RepeatedKey(entry.table, reply.key.clone()));
         }
         entries.push(entry);
     }
     Ok(entries)
 }
 
-fn read_entry(reply: &EntryReply) -> Result<TableEntry, String> {
+fn read_entry(reply: &EntryReply) -> Result<TableEntry, ReplyError> {
     let table = TableName::new(&reply.table_name);
-    let table = table.map_err(|error| format!("table {:?}: {error}", reply.table_name))?;
+    let table =
+        table.map_err(|error| ReplyError::field(format!("table {:?}", reply.table_name), error))?;
     let decoded = |what: &str, text: &str| {
         let bytes = BASE64.decode(text);
         bytes.map_err(|error| {
-            format!("{what} {text:?} of table {table} is not valid base64: {error}")
+            ReplyError::field(
+                format!("{what} {text:?} of table {table} is not valid base64"),
+                error,
+            )
         })
     };
     let key = Key::new(decoded("key", &reply.key)?);
-    let key = key.map_err(|error| format!("a key of table {table}: {error}"))?;
+    let key = key.map_err(|error| ReplyError::field(format!("a key of table {table}"), error))?;
     let value = Value::new(decoded("value", &reply.value)?);
-    let value = value.map_err(|error| format!("a value of table {table}: {error}"))?;
+    let value =
+        value.map_err(|error| ReplyError::field(format!("a value of table {table}"), error))?;
     Ok(TableEntry { table, key, value })
 }
 
@@ -128,13 +135,11 @@ fn event(revision: u64, change: &TableEvent) -> EventRecord {
 pub(super) fn read_progress(
     reply: &EventReply,
     batch: &EventBatch<'_>,
-) -> Result<Progress, String> {
+) -> Result<Progress, ReplyError> {
     let last = batch.last();
     let through = reply.revision.unwrap_or(last);
     if through > last {
-        return Err(format!(
-            "it returned revision {through}, but the last event has revision {last}"
-        ));
+        return Err(ReplyError::RevisionAhead(through, last));
     }
     let pause = reply.retry_after_ms.map(Duration::from_millis);
     Ok(Progress {
@@ -152,11 +157,11 @@ pub(super) fn decode_request(entry: &TableEntry) -> DecodeTableEntry {
 }
 
 /// Returns the decoded entry, or `None` if the response is empty.
-pub(super) fn read_decoded(reply: DecodeReply) -> Result<Option<Decoded>, String> {
+pub(super) fn read_decoded(reply: DecodeReply) -> Result<Option<Decoded>, ReplyError> {
     let says: BTreeMap<String, String> = reply.info;
     let endpoint = match reply.endpoint.as_str() {
         "" => None,
-        text => Some(read_endpoint(text).ok_or_else(|| format!("{text:?} is not an endpoint id"))?),
+        text => Some(read_endpoint(text).ok_or_else(|| ReplyError::EndpointId(text.to_owned()))?),
     };
     Ok((endpoint.is_some() || !says.is_empty()).then_some(Decoded { endpoint, says }))
 }

@@ -101,7 +101,7 @@ struct PortsServer {
 pub fn run() -> io::Result<()> {
     // Signals of the daemon's terminal must not end this process.
     nix::unistd::setsid()?;
-    nix::sys::prctl::set_name(c"weft-ports")?;
+    nix::sys::prctl::set_name(crate::PROCESS_NAME)?;
     let daemon = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     daemon.set_nonblocking(true)?;
     let failures = daemon.try_clone()?;

@@ -58,7 +58,9 @@ pub(super) async fn status(
         api.show_status().await?
     };
     if query.host {
-        let findings = Box::pin(api.controller.check_own_host()).await?.findings;
+        let findings = Box::pin(api.controller.diagnosis.host.check_own_host())
+            .await?
+            .findings;
         status
             .warnings
             .extend(findings.iter().map(|it| it.in_one_line()));
@@ -71,7 +73,7 @@ pub(super) async fn checked_status(api: &Api) -> Result<Status, Failure> {
     let controller = &api.controller;
     let (leader, tunnels, ()) = tokio::try_join!(
         controller.cluster.health.check_leader(),
-        controller.check_tunnels(),
+        controller.diagnosis.doctor.check_tunnels(),
         controller.cluster.plugins.check_new_plugins()
     )?;
     let mut status = api.show_status().await?;
@@ -82,7 +84,7 @@ pub(super) async fn checked_status(api: &Api) -> Result<Status, Failure> {
 /// Fails for the obstacles that stop the whole node: supervisors restart a daemon that is not healthy.
 pub(super) async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure> {
     let mut status = api.show_status().await?;
-    status.problems = Vec::from_iter(api.controller.start_problem().await?);
+    status.problems = Vec::from_iter(api.controller.reporter.start_problem().await?);
     status.docker = None;
     let mut obstacles = status.obstacles();
     if !api.is_registered().await? {

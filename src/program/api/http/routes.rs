@@ -158,7 +158,7 @@ impl Api {
     }
 
     pub(super) async fn show_status(&self) -> Result<Status, Failure> {
-        let (view, members) = self.controller.status_with_members().await?;
+        let (view, members) = self.controller.reporter.status_with_members().await?;
         let mut status = views::status(view, &members, &self.tls.stats())?;
         let has_allocator = self.controller.context.has_allocator();
         status

@@ -22,6 +22,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use weft_core::front_end::FrontEnd;
 use weft_lifecycle::{DaemonError, resource_error};
 
 use super::{body, event_source, extract, lingering::LingeringStream};
@@ -56,6 +57,15 @@ impl SocketPolicy {
         group: None,
         option: "--docker-plugin",
     };
+
+    /// Returns [`Self::CONTROL`] with the setting of a front end in its errors.
+    #[doc(hidden)]
+    pub fn control_for(front: &FrontEnd) -> Self {
+        Self {
+            option: front.socket,
+            ..Self::CONTROL
+        }
+    }
 }
 
 /// Error of opening a socket. No file was left.

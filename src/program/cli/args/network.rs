@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
+use anyhow::{anyhow, bail};
 use clap::Subcommand;
 use weft_api::http::pools::DefaultPool;
 use weft_core::model::{Name, Prefix, driver_name};
@@ -376,25 +377,25 @@ pub(crate) struct EndpointNames {
     pub(crate) endpoints: Vec<String>,
 }
 
-fn prefix(text: &str) -> Result<Prefix, String> {
+fn prefix(text: &str) -> anyhow::Result<Prefix> {
     text.parse().map(Prefix).map_err(|error| {
-        format!("{error}: expected an address and a prefix length, for example 10.7.0.0/16")
+        anyhow!("{error}: expected an address and a prefix length, for example 10.7.0.0/16")
     })
 }
 
 /// An address without a name is its own name.
-fn auxiliary(text: &str) -> Result<(String, IpAddr), String> {
+fn auxiliary(text: &str) -> anyhow::Result<(String, IpAddr)> {
     let (name, address) = text.rsplit_once('=').unwrap_or((text, text));
     let parsed = address.parse().map(|address| (name.to_owned(), address));
-    parsed.map_err(|error| format!("{error}: expected an address, for example router=10.7.0.9"))
+    parsed.map_err(|error| anyhow!("{error}: expected an address, for example router=10.7.0.9"))
 }
 
-pub(super) fn pair(text: &str) -> Result<(String, String), String> {
+pub(super) fn pair(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        None if text == "json" => Err("expected NAME=VALUE; to print JSON: --json".to_owned()),
+        None if text == "json" => bail!("expected NAME=VALUE; to print JSON: --json"),
         // As in `docker network create --opt encrypted`.
         None if !text.is_empty() => Ok((text.to_owned(), String::new())),
-        Some(_) | None => Err("expected NAME=VALUE".to_owned()),
+        Some(_) | None => bail!("expected NAME=VALUE"),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{ops::Range, path::PathBuf, time::Duration};
 
+use anyhow::Context;
 use weft_daemon::config::Profile;
 
 use super::profile;
@@ -51,21 +52,21 @@ pub(crate) struct SimArgs {
 }
 
 /// Parses the packet loss.
-pub(super) fn percent(text: &str) -> Result<f64, String> {
+pub(super) fn percent(text: &str) -> anyhow::Result<f64> {
     let parsed = text.trim_end_matches('%').parse().ok();
     let parsed = parsed.filter(|percent| (0.0..=90.0).contains(percent));
-    parsed.ok_or_else(|| "expected a number from 0 to 90".to_owned())
+    parsed.context("expected a number from 0 to 90")
 }
 
 /// Parses the number of events per second.
-fn rate(text: &str) -> Result<f64, String> {
+fn rate(text: &str) -> anyhow::Result<f64> {
     let parsed = text.parse().ok();
     let parsed = parsed.filter(|rate| (0.01..=1_000_000.0).contains(rate));
-    parsed.ok_or_else(|| "expected a number from 0.01 to 1000000".to_owned())
+    parsed.context("expected a number from 0.01 to 1000000")
 }
 
 /// Parses a range of milliseconds.
-fn delay(text: &str) -> Result<Range<Duration>, String> {
+fn delay(text: &str) -> anyhow::Result<Range<Duration>> {
     let millis = |text: &str| {
         text.parse()
             .ok()
@@ -77,7 +78,7 @@ fn delay(text: &str) -> Result<Range<Duration>, String> {
     // The simulator needs a range.
     let fixed = || millis(text).map(|millis| (millis, millis + 0.001));
     let parsed = parsed.or_else(fixed).filter(|(min, max)| min < max);
-    let (min, max) = parsed.ok_or("expected milliseconds, for example 5 or 0.2-1")?;
+    let (min, max) = parsed.context("expected milliseconds, for example 5 or 0.2-1")?;
     let duration = |millis: f64| Duration::from_secs_f64(millis / 1000.0);
     Ok(duration(min)..duration(max))
 }
@@ -89,7 +90,7 @@ mod tests {
     #[test]
     fn delay_is_a_range_of_milliseconds() {
         let micros = Duration::from_micros;
-        assert_eq!(delay("0.2-1"), Ok(micros(200)..micros(1000)));
+        assert_eq!(delay("0.2-1").unwrap(), micros(200)..micros(1000));
         assert_eq!(delay("5").unwrap().start, micros(5000));
         for text in ["", "1-", "2-1", "1-1", "-1-2", "1-x", "0-99999"] {
             assert!(delay(text).is_err(), "{text}");
@@ -98,9 +99,12 @@ mod tests {
 
     #[test]
     fn loss_and_rate_have_limits() {
-        assert_eq!((percent("5"), percent("5%")), (Ok(5.0), Ok(5.0)));
+        assert_eq!(
+            (percent("5").ok(), percent("5%").ok()),
+            (Some(5.0), Some(5.0))
+        );
         assert!(percent("91").is_err() && percent("NaN").is_err());
-        assert_eq!(rate("0.5"), Ok(0.5));
+        assert_eq!(rate("0.5").ok(), Some(0.5));
         assert!(rate("0").is_err() && rate("inf").is_err());
     }
 }

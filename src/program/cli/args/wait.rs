@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, ensure};
 use weft_core::model::parse_duration;
 
 /// Maximum waiting time that the control API accepts.
@@ -26,20 +27,15 @@ impl WaitArgs {
 }
 
 /// Parses a waiting time.
-pub(super) fn span(text: &str) -> Result<Duration, String> {
-    let span = parse_duration(text).ok_or_else(malformed)?;
-    if span > TIMEOUT_MAX {
-        return Err(too_long());
-    }
+pub(super) fn span(text: &str) -> anyhow::Result<Duration> {
+    let span =
+        parse_duration(text).context("expected a number with ms, s or m, for example 10s")?;
+    ensure!(
+        span <= TIMEOUT_MAX,
+        "at most {} s are allowed",
+        TIMEOUT_MAX.as_secs()
+    );
     Ok(span)
-}
-
-fn malformed() -> String {
-    "expected a number with ms, s or m, for example 10s".to_owned()
-}
-
-fn too_long() -> String {
-    format!("at most {} s are allowed", TIMEOUT_MAX.as_secs())
 }
 
 #[cfg(test)]
@@ -48,10 +44,10 @@ mod tests {
 
     #[test]
     fn duration_is_a_number_with_a_unit() {
-        assert_eq!(span("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(span("10s"), Ok(Duration::from_secs(10)));
-        assert_eq!(span("10m"), Ok(TIMEOUT_MAX));
-        assert_eq!(span("0s"), Ok(Duration::ZERO));
+        assert_eq!(span("500ms").unwrap(), Duration::from_millis(500));
+        assert_eq!(span("10s").unwrap(), Duration::from_secs(10));
+        assert_eq!(span("10m").unwrap(), TIMEOUT_MAX);
+        assert_eq!(span("0s").unwrap(), Duration::ZERO);
     }
 
     #[test]
@@ -60,7 +56,10 @@ mod tests {
             assert!(span(text).is_err(), "{text}");
         }
         for text in ["11m", "601s", "99999999999s", "4294967295m"] {
-            assert!(span(text).unwrap_err().contains("600 s"), "{text}");
+            assert!(
+                span(text).unwrap_err().to_string().contains("600 s"),
+                "{text}"
+            );
         }
     }
 }

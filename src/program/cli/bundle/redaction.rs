@@ -3,8 +3,12 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde_json::Value;
+use weft_agent::members::labels::LABELS_CHANGED;
 use weft_controller::BEFORE_LABEL_ERROR;
-use weft_core::model::printable;
+use weft_core::{
+    model::printable,
+    phrases::{BEFORE_OPTION, OTHER_OPTIONS},
+};
 use weft_rules::overlay::ENCRYPTED_OPTION;
 
 const REMOVED: &str = "removed";
@@ -13,10 +17,7 @@ const KEPT_OPTIONS: [&str; 4] = ["mtu", "vxlan_port", "vxlanid_list", ENCRYPTED_
 /// Minimum length of a value that is removed wherever it appears. Shorter ones, such as `true`, are parts of unrelated texts.
 const SEARCHED_MIN: usize = 8;
 /// Texts in the log after which the rest of the line has such values, also those that no network or node has any more.
-const BEFORE_VALUES: [&str; 2] = [
-    "labels of this node changed",
-    "an allocator returned other options than the network has",
-];
+const BEFORE_VALUES: [&str; 2] = [LABELS_CHANGED, OTHER_OPTIONS];
 
 /// The values that were found in documents.
 #[derive(Default)]
@@ -95,7 +96,7 @@ fn start_of_values(line: &str) -> Option<usize> {
     let after_texts = BEFORE_VALUES
         .iter()
         .filter_map(|text| Some(line.find(text)? + text.len()));
-    let after_options = line.match_indices("option ").filter_map(|(at, word)| {
+    let after_options = line.match_indices(BEFORE_OPTION).filter_map(|(at, word)| {
         let start = at + word.len();
         let (name, _) = line[start..].split_once('=')?;
         (!name.contains(' ') && !KEPT_OPTIONS.contains(&name)).then_some(start + name.len() + 1)

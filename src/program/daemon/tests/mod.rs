@@ -21,7 +21,7 @@ use weft_api::{
         },
     },
 };
-use weft_core::model::Name;
+use weft_core::{front_end::FrontEnd, model::Name};
 use weft_lifecycle::{MemberStart, member::LocalMember, start_threads};
 use weft_plugin as plugin;
 use weft_plugin::PluginAddress;
@@ -70,7 +70,7 @@ impl Node {
         let progress = StartProgress::default();
         let listeners = Listeners::open(
             &config,
-            Some(ControlServer::open(&socket, &progress).await?),
+            Some(ControlServer::open(&socket, FrontEnd::PROGRAM, &progress).await?),
         )
         .await?;
         let sockets = Sockets::bind(config.listen)?;
@@ -561,6 +561,7 @@ async fn dns_port_or_plugin_socket_in_use_names_its_option() {
         let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
         let control = ControlServer::open(
             &config.socket.with_extension(option),
+            FrontEnd::PROGRAM,
             &StartProgress::default(),
         )
         .await;

@@ -39,8 +39,11 @@ use std::{
 use anyhow::{Context, anyhow};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weft_output::{self as output, Output};
+use weft_output as output;
+use weft_output::Output;
 use weft_transport::clock;
+
+use crate::local::Isolation;
 
 pub(crate) use self::user_command::FAULTS_VARIABLE;
 use self::{
@@ -109,7 +112,7 @@ pub async fn run(
     output: Output,
     args: ChaosOptions,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), LabError> {
     run_with(output, args, Some(ChaosTrust::Tokens), 0, program, isolated).await
 }
@@ -158,7 +161,7 @@ pub async fn run_with(
     trust: Option<ChaosTrust>,
     light_nodes: u8,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), LabError> {
     let stop = CancellationToken::new();
     let _signals = cancel_on_signals(&stop, "undoing the faults")?;
@@ -295,7 +298,7 @@ async fn open_cluster(
     args: &ChaosOptions,
     programs: &RunPrograms,
     settings: Option<&NodeSettings>,
-    isolated: Result<(), String>,
+    isolated: Isolation,
     report: &mut ChaosReport,
 ) -> anyhow::Result<LabCluster> {
     if let Some(project) = &args.compose {

@@ -11,7 +11,10 @@ use weft_api::{
         types::{Code, CreateNetwork, CreateSubnet, Network, UpdateNetwork},
     },
 };
-use weft_core::model::{Name, Prefix};
+use weft_core::{
+    model::{Name, Prefix},
+    phrases::NEEDS_KERNEL,
+};
 use weft_rules::policy::MODE_OPTION;
 
 use super::subscriber::DRIVER;
@@ -114,9 +117,7 @@ pub(super) async fn create_service(slot: &NodeSlot) -> anyhow::Result<Option<Str
     until(RECOVERED_WITHIN, async || {
         match slot.client.service_create(MAIN, &requested).await {
             Ok(_) => Ok(Ok(None)),
-            Err(ClientError::Refused(failure))
-                if failure.message.contains("this needs a kernel") =>
-            {
+            Err(ClientError::Refused(failure)) if failure.message.contains(NEEDS_KERNEL) => {
                 // The daemon may have reverted the creation.
                 let _ = slot.client.service_remove(MAIN, SERVICE).await;
                 Ok(Ok(Some(failure.message)))

@@ -22,6 +22,8 @@ use tokio_util::sync::CancellationToken;
 use weft_core::model::Name;
 use weft_output::{Output, Tone};
 
+use crate::local::Isolation;
+
 pub use self::rules::DriverRule;
 use self::{
     checks::PluginCheck,
@@ -72,7 +74,7 @@ pub async fn run(
     output: Output,
     options: CheckOptions,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), LabError> {
     let command = plugin_command(&options)?;
     let checked = async {

@@ -16,12 +16,13 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
-use weft_output::{self as output, Output};
+use weft_output as output;
+use weft_output::Output;
 
 use self::{report::DemoReport, scenario::Scenario};
 use crate::{
     LabError,
-    local::{LocalCluster, LocalError},
+    local::{Isolation, LocalCluster, LocalError},
 };
 
 /// Time limit of all steps together.
@@ -68,7 +69,7 @@ pub async fn run(
     keep: bool,
     web: bool,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<Option<LocalCluster>, LabError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -76,14 +77,14 @@ pub async fn run(
     report.title(count)?;
     let mut nodes = LocalCluster::new(program.clone(), usize::from(count), "local", keep)?;
     let connected = match isolated {
-        Ok(()) => nodes.connect().await.map_err(|error| format!("{error:#}")),
-        Err(reason) => Err(reason),
+        Ok(()) => nodes.connect().await,
+        Err(reason) => Err(reason.into()),
     };
     match connected {
         Ok(()) if keep => {}
         Ok(()) => nodes.start_watchdog(&program)?,
         Err(reason) => output::print_error(&format!(
-            "steps with container traffic are skipped: {reason}\n"
+            "steps with container traffic are skipped: {reason:#}\n"
         )),
     }
     let result = tokio::select! {

@@ -13,14 +13,14 @@ use crate::{
     compose::{self, ComposeProject, image},
     conditions::LoadMeter,
     faults::injector::FaultInjector,
-    local::check_neighbour_limit,
+    local::{Isolation, check_neighbour_limit},
 };
 
 /// Time between the start of the faults and the first repetition, in which the nodes notice loss and delay.
 pub(super) const WARM_UP: Duration = Duration::from_secs(3);
 
 /// Returns an error if no cell can run on a target.
-pub(super) fn check_target(target: Target, isolated: Result<(), String>) -> anyhow::Result<()> {
+pub(super) fn check_target(target: Target, isolated: Isolation) -> anyhow::Result<()> {
     ensure!(
         target != Target::Compose || geteuid().is_root(),
         "the Compose cluster needs root, to enter the namespaces of its containers"

@@ -40,6 +40,7 @@ use crate::{
     conditions::ProgramBuild,
     delays::show_delay,
     files::{self, TomlFile},
+    local::Isolation,
     memory::ClusterSize,
     signals::cancel_on_signals,
 };
@@ -124,7 +125,7 @@ pub async fn run(
     target: Target,
     options: ResultOptions,
     program: PathBuf,
-    isolated: Result<(), String>,
+    isolated: Isolation,
 ) -> Result<(), LabError> {
     let file = TomlFile::read(file, "experiment", &EXAMPLES)?;
     let plan = ExperimentPlan::read(&file, target).map_err(|error| file.error(&error))?;

@@ -19,14 +19,34 @@ const USER_NAMESPACE_SYSCTLS: [(&str, &str); 4] = [
     ("kernel.apparmor_restrict_unprivileged_userns", "1"),
 ];
 
-/// Moves this process to its own mount namespace, and to a user namespace if it lacks capabilities. The error names the
-/// setting that forbids it.
+/// Why this process cannot have namespaces of its own.
+#[derive(Debug, thiserror::Error)]
+pub enum IsolationError {
+    /// A seccomp filter forbids them.
+    #[error(
+        "the seccomp filter of this container or service forbids namespaces ({0}); with Docker, add --cap-add SYS_ADMIN --security-opt apparmor=unconfined"
+    )]
+    Seccomp(io::Error),
+    /// The setting of the kernel with this name and value forbids them.
+    #[error(
+        "the setting {0}={1} forbids user namespaces ({2}); change it, or run the command as root"
+    )]
+    Setting(&'static str, &'static str, io::Error),
+    /// Any other cause.
+    #[error("cannot create namespaces: {0}")]
+    Other(io::Error),
+}
+
+/// The result of [`isolate`].
+pub type Isolation = Result<(), IsolationError>;
+
+/// Moves this process to its own mount namespace, and to a user namespace if it lacks capabilities.
 ///
 /// The process must have one thread: the kernel allows no other process to enter a user namespace.
-pub fn isolate() -> Result<(), String> {
+pub fn isolate() -> Isolation {
     enter().map_err(|error| {
         let has_seccomp_filter = status("Seccomp").as_deref() == Some("2");
-        explain(&error, has_seccomp_filter, sysctl)
+        explain(error, has_seccomp_filter, sysctl)
     })
 }
 
@@ -49,25 +69,19 @@ fn has_capabilities() -> bool {
     effective.is_some_and(|effective| effective & CAPABILITIES == CAPABILITIES)
 }
 
-/// Names the cause of the error and what to do.
+/// Finds the cause of the error.
 fn explain(
-    error: &io::Error,
+    error: io::Error,
     has_seccomp_filter: bool,
     setting: impl Fn(&str) -> Option<String>,
-) -> String {
+) -> IsolationError {
     if has_seccomp_filter {
-        return format!(
-            "the seccomp filter of this container or service forbids namespaces ({error}); \
-             with Docker, add --cap-add SYS_ADMIN --security-opt apparmor=unconfined"
-        );
+        return IsolationError::Seccomp(error);
     }
     let forbids = |(name, value): &&(&str, &str)| setting(name).as_deref() == Some(*value);
     match USER_NAMESPACE_SYSCTLS.iter().find(forbids) {
-        Some((name, value)) => format!(
-            "the setting {name}={value} forbids user namespaces ({error}); \
-             change it, or run the command as root"
-        ),
-        None => format!("cannot create namespaces: {error}"),
+        Some((name, value)) => IsolationError::Setting(name, value, error),
+        None => IsolationError::Other(error),
     }
 }
 
@@ -110,15 +124,15 @@ mod tests {
 
     #[test]
     fn message_names_the_forbidding_setting() {
-        let error = io::Error::from_raw_os_error(1);
+        let error = || io::Error::from_raw_os_error(1);
         let ubuntu = |name: &str| {
             let is_set = name == "kernel.apparmor_restrict_unprivileged_userns";
             is_set.then(|| "1".to_owned())
         };
 
-        let on_host = explain(&error, false, ubuntu);
-        let in_container = explain(&error, true, ubuntu);
-        let unknown = explain(&error, false, |_| None);
+        let on_host = explain(error(), false, ubuntu).to_string();
+        let in_container = explain(error(), true, ubuntu).to_string();
+        let unknown = explain(error(), false, |_| None).to_string();
 
         assert!(on_host.contains("kernel.apparmor_restrict_unprivileged_userns=1"));
         assert!(in_container.contains("seccomp"));

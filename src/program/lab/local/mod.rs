@@ -27,7 +27,7 @@ use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use isolation::isolate;
+pub use isolation::{Isolation, IsolationError, isolate};
 pub use launcher::StartMode;
 
 pub(crate) use weft_rules::diagnosis::quote;

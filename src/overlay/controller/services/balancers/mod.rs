@@ -17,6 +17,7 @@ use tokio::{
 };
 use weft_cluster::{
     Context,
+    calls::requests::NotInEffect,
     context::{
         faults::{FaultInputs, FaultSource, FoundFaults, known_faults, log_fault},
         local_store::LocalStore,
@@ -143,10 +144,10 @@ impl Balancers {
         &self,
         (network, name): &(NetworkId, Name),
         record: Option<&ServiceRecord>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, NotInEffect> {
         let Some(of_network) = self.get(*network) else {
             return match self.leftovers.borrow().get(network) {
-                Some(fault) if record.is_none() => Err(fault.text()),
+                Some(fault) if record.is_none() => Err(NotInEffect(fault.text())),
                 Some(_) | None => Ok(record.is_none()),
             };
         };
@@ -157,7 +158,7 @@ impl Balancers {
         of_network.apply(&mut state).await;
         of_network
             .failure()
-            .map_or(Ok(true), |failure| Err(failure.to_string()))
+            .map_or(Ok(true), |failure| Err(NotInEffect(failure.to_string())))
     }
 
     /// Compares the kernel with the services of a network, and starts a repair if it differs.

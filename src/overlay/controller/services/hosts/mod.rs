@@ -21,7 +21,7 @@ use tokio::{
 };
 use weft_cluster::{
     Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
-    calls::requests::{PortAnswer, PortQuery},
+    calls::requests::{NotInEffect, PortAnswer, PortQuery},
     context::{faults::FaultReporter, local_store::LocalStore},
     endpoints::properties::record,
 };
@@ -213,7 +213,7 @@ impl Hosts {
         port_guard.save().await?;
         Ok(refusals
             .first()
-            .map_or(Ok(allowed), |refusal| Err(refusal.to_string())))
+            .map_or(Ok(allowed), |refusal| Err(NotInEffect(refusal.to_string()))))
     }
 
     /// Returns whether the host has an interface or a port in a network, or should have one.

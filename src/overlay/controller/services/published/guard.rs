@@ -11,7 +11,11 @@ use std::{
 
 use tokio::task::spawn_blocking;
 use weft_cluster::{ControllerError, context::local_store::LocalStore};
-use weft_core::model::{NetworkRecord, Port};
+use weft_core::{
+    model::{NetworkRecord, Port},
+    phrases::IN_USE_BY,
+};
+use weft_ports::PROCESS_NAME;
 use weft_rules::services::ports::PortPolicy;
 
 use super::port_users;
@@ -19,11 +23,11 @@ use super::port_users;
 /// Why a port stays closed on this node.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::services) enum PortRefusal {
-    #[error("port {0} is in use by Weft itself ({1}); choose another port")]
+    #[error("port {0} is{IN_USE_BY}Weft itself ({1}); choose another port")]
     Own(Port, &'static str),
-    #[error("port {0} is in use by {1}; choose another port, or stop that program")]
+    #[error("port {0} is{IN_USE_BY}{1}; choose another port, or stop that program")]
     InUse(Port, String),
-    #[error("port {0} was in use by {1}; choose another port, or stop that program")]
+    #[error("port {0} was{IN_USE_BY}{1}; choose another port, or stop that program")]
     WasInUse(Port, String),
     #[error("cannot open port {0}: {1}")]
     Socket(Port, io::Error),
@@ -42,7 +46,7 @@ pub(in crate::services) struct PortGuard {
 impl PortRefusal {
     /// Returns whether a text quotes a refusal because of a port in use. Nodes send only the text, also those of release 0.3.0.
     pub(in crate::services) fn says_in_use(text: &str) -> bool {
-        text.contains(" in use by ")
+        text.contains(IN_USE_BY)
     }
 
     /// Returns whether the node waits for a command.
@@ -116,7 +120,7 @@ impl PortGuard {
         // It is left from a daemon with another runtime directory, and ends by itself.
         if user
             .as_ref()
-            .is_some_and(|user| user.starts_with("weft-ports "))
+            .is_some_and(|user| user.split(' ').next() == PROCESS_NAME.to_str().ok())
         {
             return PortRefusal::Socket(port, error);
         }

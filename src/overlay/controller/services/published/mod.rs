@@ -18,7 +18,7 @@ use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     time::{Instant, sleep},
 };
-use weft_cluster::context::faults::FaultReporter;
+use weft_cluster::{calls::requests::NotInEffect, context::faults::FaultReporter};
 use weft_core::model::{Name, NetworkId, NetworkRecord, Port, Prefix, ServiceRecord};
 use weft_dataplane::listen_for_addresses;
 use weft_ports::{PortSocket, ProcessPlace, SocketKey, SocketTarget};
@@ -65,7 +65,7 @@ struct NetworkPorts {
     process: NetworkProcess,
     since: Instant,
     /// Whether the process has the current state, or why it cannot get it.
-    outcome: Result<bool, String>,
+    outcome: Result<bool, NotInEffect>,
 }
 
 impl PublishedPorts {
@@ -145,7 +145,7 @@ impl PublishedPorts {
     }
 
     /// Returns whether the ports of a network are served with the current backends, or why they cannot be.
-    pub(super) async fn is_served(&self, network: NetworkId) -> Result<bool, String> {
+    pub(super) async fn is_served(&self, network: NetworkId) -> Result<bool, NotInEffect> {
         let mut locked = self.lock().await;
         let state = locked.get_or_insert_default();
         self.serve(state).await;
@@ -223,11 +223,13 @@ impl PublishedPorts {
         for (network, ports) in &mut state.networks {
             let served = self.serve_network(place, *network, ports, &state.container_subnets);
             ports.outcome = match served.await {
-                Ok(false) if ports.since.elapsed() > PREPARED_WITHIN => {
-                    Err("this host has no endpoint or no rules in the network".to_owned())
-                }
+                Ok(false) if ports.since.elapsed() > PREPARED_WITHIN => Err(NotInEffect(
+                    "this host has no endpoint or no rules in the network".to_owned(),
+                )),
                 Ok(is_served) => Ok(is_served),
-                Err(error) => Err(format!("the process weft-ports has failed: {error}")),
+                Err(error) => Err(NotInEffect(format!(
+                    "the process weft-ports has failed: {error}"
+                ))),
             };
             if let (Err(reason), Some(record)) = (&ports.outcome, &ports.record) {
                 let name: &Name = &record.name;

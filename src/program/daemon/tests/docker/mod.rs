@@ -303,7 +303,7 @@ async fn endpoint_needs_an_allocated_address_and_response_has_only_missing_value
         foreign
             .unwrap_err()
             .to_string()
-            .contains("not allocated by Weft")
+            .contains("not allocated by Weft; create the Docker network with")
     );
     assert_eq!([&given, &again], [&json!({"Interface": {}}); 2]);
     assert!(changed.is_err());
