@@ -4,4 +4,5 @@
 pub mod chaos;
 pub mod cluster;
 pub mod manual;
+pub mod seeds;
 pub mod soak;

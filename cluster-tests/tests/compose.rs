@@ -4,7 +4,7 @@ use std::{cell::Cell, fs, path::PathBuf, process::Stdio};
 
 use anyhow::Context;
 use cluster_tests::{
-    cluster::{Browser, Compose, Docker, Observation, Service, run, until},
+    cluster::{Browser, Compose, Observation, Service, run, until},
     manual::{blocks, check_excerpt, section},
 };
 use serde_json::Value;
@@ -26,8 +26,7 @@ const PEERS: [&str; 4] = ["table", "ls", "app", "overlay_peers"];
 #[tokio::test]
 #[ignore = "needs Docker, Compose and chromium-headless-shell"]
 async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()> {
-    let docker = Docker::find().await?;
-    let mut cluster = Compose::up(docker, WEFT).await?;
+    let mut cluster = Compose::up(WEFT).await?;
     until_alive(&cluster, &[N1, N2, N3], 3).await?;
 
     cluster.demo().await?.done()?;

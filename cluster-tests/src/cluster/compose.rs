@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -15,6 +14,7 @@ use tokio::{
     time::timeout,
 };
 use weft::api::http::types::{Change, WatchEvent};
+use weft_lab::compose::{ComposeProject, docker};
 
 use super::{
     command::{CommandOutput, run},
@@ -24,41 +24,6 @@ use super::{
 
 /// The services of the compose file.
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
-
-/// Docker on this machine.
-#[derive(Debug, Clone)]
-pub struct Docker {
-    compose: Vec<String>,
-}
-
-impl Docker {
-    /// Searches Docker and docker-compose.
-    pub async fn find() -> anyhow::Result<Self> {
-        busybox()?;
-        docker(&["info", "--format", "{{.ServerVersion}}"]).await?;
-        for compose in [&["docker-compose"][..], &["docker", "compose"]] {
-            let mut version = Command::new(compose[0]);
-            version.args(&compose[1..]).arg("version");
-            if let Ok(ran) = run(version.into(), b"").await
-                && ran.done().is_ok()
-            {
-                let compose = compose.iter().map(ToString::to_string).collect();
-                return Ok(Self { compose });
-            }
-        }
-        anyhow::bail!("neither `docker-compose` nor `docker compose` works")
-    }
-
-    /// Builds an image that contains `program` with its libraries. `WEFT_TEST_IMAGE` names an image to use instead.
-    async fn build(&self, program: &Path, tag: &str) -> anyhow::Result<()> {
-        if let Ok(image) = std::env::var("WEFT_TEST_IMAGE") {
-            return docker(&["tag", &image, tag]).await.map(drop);
-        }
-        let mut build = Command::new(program);
-        build.args(["compose", "image", "--tag", tag]);
-        run(build.into(), b"").await?.done().map(drop)
-    }
-}
 
 /// A service of the compose file; each one runs a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +39,7 @@ impl Service {
 /// A running cluster of the compose file with a unique project name. Dropping it removes the containers and volumes.
 #[derive(Debug)]
 pub struct Compose {
-    docker: Docker,
+    compose: ComposeProject,
     project: String,
     image: String,
     place: TempDir,
@@ -85,14 +50,21 @@ pub struct Compose {
 }
 
 impl Compose {
-    /// Builds the image, starts the containers and waits until all are healthy.
-    pub async fn up(docker: Docker, program: &str) -> anyhow::Result<Self> {
+    /// Builds the image, starts the containers and waits until all are healthy. `WEFT_TEST_IMAGE` names an image to use instead.
+    pub async fn up(program: &str) -> anyhow::Result<Self> {
         let project = format!("weft-test-{}", std::process::id());
         let image = format!("{project}:latest");
-        docker.build(Path::new(program), &image).await?;
+        busybox()?;
+        if let Ok(given) = std::env::var("WEFT_TEST_IMAGE") {
+            docker(&["tag", &given, &image]).await?;
+        } else {
+            let mut build = Command::new(program);
+            build.args(["compose", "image", "--tag", &image]);
+            run(build.into(), b"").await?.done()?;
+        }
         let place = tempfile::tempdir()?;
         let mut cluster = Self {
-            docker,
+            compose: ComposeProject::named(&project, &image).await?,
             project,
             image,
             place,
@@ -214,7 +186,7 @@ impl Compose {
 
     /// Starts the service `web`, and returns the address of its page.
     pub async fn start_page(&mut self) -> anyhow::Result<String> {
-        let started = self.compose(&["run", "--detach", "web"]).await?;
+        let started = self.compose.read(&["run", "--detach", "web"]).await?;
         let id = started.trim();
         self.beside.push(id.to_owned());
         until("the address is printed", async || {
@@ -265,9 +237,10 @@ impl Compose {
     /// Sets the number of copies of the service `node`, and returns their containers.
     pub async fn scale(&self, copies: usize) -> anyhow::Result<Vec<String>> {
         let scale = format!("--scale=node={copies}");
-        self.compose(&["up", "--detach", "--no-build", &scale])
+        self.compose
+            .read(&["up", "--detach", "--no-build", &scale])
             .await?;
-        let ids = self.compose(&["ps", "--quiet", "node"]).await?;
+        let ids = self.compose.read(&["ps", "--quiet", "node"]).await?;
         Ok(ids.split_whitespace().map(str::to_owned).collect())
     }
 
@@ -278,14 +251,14 @@ impl Compose {
 
     /// Recreates all containers, as after an upgrade of the image. The volumes remain.
     pub async fn recreate(&mut self) -> anyhow::Result<()> {
-        self.compose(&["down", "--timeout=10"]).await?;
+        self.compose.read(&["down", "--timeout=10"]).await?;
         self.start().await
     }
 
     async fn start(&mut self) -> anyhow::Result<()> {
-        self.compose(&["up", "--detach", "--no-build"]).await?;
+        self.compose.read(&["up", "--detach", "--no-build"]).await?;
         for node in NODES {
-            let id = self.compose(&["ps", "--quiet", node]).await?;
+            let id = self.compose.read(&["ps", "--quiet", node]).await?;
             self.containers.insert(node, id.trim().to_owned());
         }
         self.until_healthy().await
@@ -305,24 +278,11 @@ impl Compose {
         Ok(id.with_context(|| format!("no container for {node}"))?)
     }
 
-    async fn compose(&self, args: &[&str]) -> anyhow::Result<String> {
-        let ran = run(self.compose_command(args).into(), b"").await?;
-        Ok(ran.done()?.to_owned())
-    }
-
-    fn compose_command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.docker.compose[0]);
-        command
-            .args(&self.docker.compose[1..])
-            .args(["--project-name", &self.project, "--file"])
-            .arg(root().join("docker-compose.yml"))
-            .env("WEFT_IMAGE", &self.image)
-            .args(args);
-        command
-    }
-
     fn show_logs(&self) {
-        let mut logs = self.compose_command(&["logs", "--no-color", "--tail=60"]);
+        let mut logs = self
+            .compose
+            .command(&["logs", "--no-color", "--tail=60"])
+            .into_std();
         // The logs go to the output of this test. There is no alternative if this fails.
         let _ = logs.status();
     }
@@ -338,7 +298,7 @@ impl Drop for Compose {
         }
         let down = ["down", "--volumes", "--timeout=1", "--remove-orphans"];
         // A failure cannot be reported here. The names identify the remaining containers.
-        let _ = self.compose_command(&down).output();
+        let _ = self.compose.command(&down).into_std().output();
         let images = ["rmi", &self.image, &self.busybox()];
         let _ = Command::new("docker").args(images).output();
     }
@@ -370,14 +330,4 @@ impl TableWatch {
         let line = line.context("timeout: the watch sent no event")??;
         Ok(serde_json::from_str(&line.context("the watch has ended")?)?)
     }
-}
-
-async fn docker(args: &[&str]) -> anyhow::Result<String> {
-    let mut command = Command::new("docker");
-    command.args(args);
-    Ok(run(command.into(), b"").await?.done()?.to_owned())
-}
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }

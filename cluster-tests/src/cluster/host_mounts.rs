@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::ensure;
 
-use super::namespace::Namespace;
+use super::Namespace;
 
 /// The environment variable with a directory that contains the root file system of another engine; see `.ci/engines`.
 const ENGINE_ROOT: &str = "WEFT_ENGINE_ROOT";

@@ -22,7 +22,6 @@ mod image;
 mod interfaces;
 mod load;
 mod memory;
-mod namespace;
 mod node;
 mod outage;
 mod packet_rule;
@@ -44,7 +43,7 @@ pub use build::build_daemon;
 pub use capture::Capture;
 pub use checked_watch::CheckedWatch;
 pub use command::{CommandOutput, interrupted, run};
-pub use compose::{Compose, Docker, Service, TableWatch};
+pub use compose::{Compose, Service, TableWatch};
 pub use datagrams::{Inbox, Origin, VxlanPacket, ipv4_packet};
 pub use engines::{EngineHost, Engines, PublicDns};
 

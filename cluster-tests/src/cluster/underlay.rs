@@ -26,7 +26,7 @@ static MADE: AtomicU32 = AtomicU32::new(0);
 /// A network namespace that is removed on drop.
 #[derive(Debug)]
 pub struct Namespace {
-    name: String,
+    pub(super) name: String,
 }
 
 impl Namespace {
@@ -50,6 +50,18 @@ impl Namespace {
         let mut all = vec!["-n", &self.name];
         all.extend(arguments);
         ip(&all)
+    }
+
+    /// As [`Self::ip`], with arguments that are separated by spaces.
+    pub(super) fn ip_line(&self, words: &str) -> anyhow::Result<()> {
+        self.ip(&Vec::from_iter(words.split(' '))).map(drop)
+    }
+
+    /// Returns a command prefix that runs its arguments in the namespace. `ip netns exec` would hide the cgroups.
+    pub(super) fn enter(&self) -> Command {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", self.path().display()));
+        command
     }
 
     /// Runs a shell script in the namespace, up to its first error.

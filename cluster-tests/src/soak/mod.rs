@@ -91,7 +91,7 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     let begun = Instant::now();
     let first_program = plan.previous.as_ref().unwrap_or(&plan.program);
     let mut engines = Engines::start(&first_program.to_string_lossy(), plan.hosts).await?;
-    let _dns = PublicDns::start(&engines).await?;
+    let _dns = PublicDns::start(&engines)?;
     engines.start_weft().await?;
     prepare(&engines, plan.previous.is_some()).await?;
     let mut model = Model::new(plan.hosts.into());

@@ -22,7 +22,7 @@ done";
 #[ignore = "needs root, Docker and musl-gcc"]
 async fn glibc_musl_and_go_resolve_names_with_any_dns_option() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 2).await?;
-    let _dns = PublicDns::start(&engines).await?;
+    let _dns = PublicDns::start(&engines)?;
     engines.start_weft().await?;
     let (first, second) = (&engines.hosts()[0], &engines.hosts()[1]);
     images::import(&engines.hosts()[1..], "clients", RECIPE).await?;

@@ -31,7 +31,7 @@ const ENGINE_RESOLVER: &str = "127.0.0.11:53";
 #[ignore = "needs root, Docker and iptables"]
 async fn containers_change_their_network_as_on_a_bridge() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 2).await?;
-    let _dns = PublicDns::start(&engines).await?;
+    let _dns = PublicDns::start(&engines)?;
     PublicDns::add_ipv6_gateway(&engines).await?;
     let settings = json!({"experimental": true, "ip6tables": true, "live-restore": true});
     engines.host(0).restart_engine_with(&settings).await?;

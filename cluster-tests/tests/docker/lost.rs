@@ -27,9 +27,9 @@ pub(super) async fn partitioned_host_is_removed_and_rediscovered(
     }
     until_reached(second, third).await?;
 
-    engines.cut(2).await?;
+    engines.cut(2)?;
     until_forgotten(second, third).await?;
-    engines.heal(2).await?;
+    engines.heal(2)?;
 
     until_reached(second, third).await
 }

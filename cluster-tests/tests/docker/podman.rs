@@ -24,7 +24,7 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
         "set WEFT_ENGINE_ROOT to the output of `.ci/engines trixie`"
     );
     let mut engines = Engines::start(WEFT, 2).await?;
-    let _dns = PublicDns::start(&engines).await?;
+    let _dns = PublicDns::start(&engines)?;
     engines.start_weft().await?;
     let [docker, podman] = engines.hosts() else {
         anyhow::bail!("there must be two hosts")

@@ -134,7 +134,7 @@ async fn encrypted_network_stays_closed_after_a_boot() -> anyhow::Result<()> {
 /// The body of a test in the module `podman`, whose hosts have that engine.
 pub(super) async fn bridges_of_podman_are_closed() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 1).await?;
-    let _outside = PublicDns::start(&engines).await?;
+    let _outside = PublicDns::start(&engines)?;
     engines.host(0).stop_engine()?;
     engines.hosts()[0].shell(REMOVE_RULES, &[]).await?;
     engines.start_weft().await?;
@@ -262,7 +262,7 @@ async fn status_reports_the_ways_around_a_policy() -> anyhow::Result<()> {
 #[ignore = "needs root and Docker"]
 async fn uplink_serves_the_own_addresses_and_has_the_mtu() -> anyhow::Result<()> {
     let mut engines = Engines::start(WEFT, 1).await?;
-    let _outside = PublicDns::start(&engines).await?;
+    let _outside = PublicDns::start(&engines)?;
     PublicDns::add_ipv6_gateway(&engines).await?;
     let mut settings = json!({"ip6tables": true, "experimental": true});
     engines.host(0).restart_engine_with(&settings).await?;

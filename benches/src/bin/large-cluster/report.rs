@@ -72,7 +72,11 @@ impl Results {
             "---:|".repeat(count)
         );
         for (title, values) in &self.rows {
-            let cell = |column| values.get(&(column, nodes)).map(|runs| median(runs));
+            let cell = |column| {
+                values
+                    .get(&(column, nodes))
+                    .map(|runs| median(runs.iter().copied()))
+            };
             let cells = (0..count).map(|column| cell(column).map_or("–".to_owned(), rounded));
             table += &format!("| {title} | {} |\n", cells.collect::<Vec<_>>().join(" | "));
         }
@@ -86,7 +90,8 @@ impl Results {
         let delay = |column: usize| {
             let runs = row.and_then(|(_, values)| values.get(&(column, nodes)));
             let missing = || format!("no write was measured with {}", self.columns[column]);
-            runs.map(|runs| median(runs)).with_context(missing)
+            runs.map(|runs| median(runs.iter().copied()))
+                .with_context(missing)
         };
         let first = delay(0)?;
         for (column, title) in self.columns.iter().enumerate().skip(1) {
@@ -112,7 +117,10 @@ impl Results {
         });
         for (panel, (title, values)) in root.split_evenly((2, 3)).iter().zip(rows) {
             let nodes = values.keys().map(|(_, nodes)| *nodes).max().unwrap_or(1);
-            let most = values.values().map(|runs| median(runs)).fold(0.0, f64::max);
+            let most = values
+                .values()
+                .map(|runs| median(runs.iter().copied()))
+                .fold(0.0, f64::max);
             let mut chart = ChartBuilder::on(panel)
                 .caption(title, ("sans-serif", 17))
                 .margin(14)
@@ -131,7 +139,8 @@ impl Results {
                 .draw()?;
             for ((column, name), colour) in self.columns.iter().enumerate().zip(COLOURS) {
                 let points = values.range((column, 0)..=(column, u8::MAX));
-                let points = points.map(|((_, nodes), runs)| (u32::from(*nodes), median(runs)));
+                let points = points
+                    .map(|((_, nodes), runs)| (u32::from(*nodes), median(runs.iter().copied())));
                 let points: Vec<_> = points.collect();
                 if !points.is_empty() {
                     let style = colour.stroke_width(2).filled();
@@ -151,10 +160,10 @@ impl Results {
     }
 }
 
-fn median(runs: &[f64]) -> f64 {
-    let mut sorted = runs.to_vec();
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut sorted = Vec::from_iter(values);
     sorted.sort_by(f64::total_cmp);
-    sorted[sorted.len() / 2]
+    sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }
 
 /// Formats a number with two or three significant digits.

@@ -26,7 +26,7 @@ use crate::{
     cost::{self, Cost, Mark},
     hosts::{self, Host, Hosts},
     observations::{Item, Observations},
-    report::Figure,
+    report::{Figure, median},
     system::{self, NETWORK, System, call},
     traffic::Mesh,
 };
@@ -187,7 +187,7 @@ impl MeasuredCluster {
             print(&title, slowest.map_or(0.0, Duration::as_secs_f64) * 1e3);
             let late = took.iter().filter(|took| **took == Duration::MAX).count();
             let title = format!("one write until all show it, {loss} % loss, ms");
-            print(&title, median(took).as_secs_f64() * 1e3);
+            print(&title, median(took.iter().map(Duration::as_secs_f64)) * 1e3);
             let title = format!("writes that take more than 10 s, {loss} % loss");
             print(&title, late as f64);
         }
@@ -242,7 +242,7 @@ impl MeasuredCluster {
         print("kill -9: healthy members reported as down", failures.into());
         print(
             "kill -9 until hidden everywhere, s",
-            median(took).as_secs_f64(),
+            median(took.iter().map(Duration::as_secs_f64)),
         );
         Ok(())
     }
@@ -262,7 +262,7 @@ impl MeasuredCluster {
         );
         print(
             "idle: sent per node, B/s",
-            median(cost.sent) as f64 / seconds,
+            median(cost.sent.iter().map(|sent| *sent as f64)) / seconds,
         );
         let resident = self.hosts.resident()? as f64 / self.size() as f64;
         print("idle: resident memory per node, MB", resident / 1e6);
@@ -517,11 +517,6 @@ pub(crate) async fn repeated(
         }
         sleep(Duration::from_millis(250)).await;
     }
-}
-
-pub(crate) fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
-    values.sort();
-    values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
 pub(crate) fn print(title: &str, value: f64) {

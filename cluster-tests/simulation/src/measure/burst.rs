@@ -1,6 +1,6 @@
 //! One node creates many entries at once: the time until all nodes have all of them.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use weft_core::model::Value;
 use weft_sim::{EntryAddress, world::draw};
@@ -13,11 +13,7 @@ use super::{
 /// Time limit for the arrival of all entries.
 const LIMIT: Duration = Duration::from_secs(60);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.map(|seed| sample(cell, seed)).collect()
-}
-
-fn sample(cell: &Cell, seed: u64) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
     wait_until_idle(&mut world);
     let writer = draw(&mut world.rng, cell.nodes);
@@ -42,7 +38,6 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     let overflows: u64 = nodes.map(|node| node.stats().netdb.overflows).sum();
     tracing::debug!(seed, overflows, overrun = world.counts.overrun, "burst");
     Sample {
-        copies_per_node: seen.tally.copies(cell.entries as u64),
         times_content: Some(seen.bytes / content as f64),
         ..seen.sample("", cell.nodes)
     }

@@ -1,7 +1,7 @@
 //! One change in an idle cluster, until all attached nodes show it: the seven operations measured by networkdb's own test
 //! program.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use weft_core::{
     model::{NetworkId, Value},
@@ -59,24 +59,16 @@ impl Case {
     }
 }
 
-/// Takes one sample of each operation per seed. A joining node receives `cell.entries` entries.
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    let mut world = cell.world(seeds.start, cell.entries);
+/// Takes one sample of each operation. A joining node receives `cell.entries` entries.
+pub(super) fn samples(cell: &Cell, seed: u64) -> Vec<Sample> {
+    let mut world = cell.world(seed, cell.entries);
     wait_until_idle(&mut world);
-    let mut samples = Vec::new();
-    for _ in seeds {
-        let mut scene = SampleSetup::draw(&mut world);
-        for case in CASES {
-            scene.prepare(&mut world, case);
-            let seen = observe(&mut world, LIMIT, |world| scene.act(world, case));
-            samples.push(Sample {
-                copies_per_node: seen.tally.copies(scene.own_log_entries(case)),
-                ..seen.sample(case.name(), cell.nodes)
-            });
-        }
-        world.detach(scene.mover, EMPTY);
-    }
-    samples
+    let mut scene = SampleSetup::draw(&mut world);
+    Vec::from(CASES.map(|case| {
+        scene.prepare(&mut world, case);
+        let seen = observe(&mut world, LIMIT, |world| scene.act(world, case));
+        seen.sample(case.name(), cell.nodes)
+    }))
 }
 
 /// The nodes and entries of one sample.
@@ -172,19 +164,6 @@ impl SampleSetup {
         let address = attachment(network, id_of(self.mover));
         expect(world, self.mover, (address, Some(attached)));
         world.attach(self.mover, network);
-    }
-
-    /// Returns the number of log entries that the acting node writes itself and need not receive.
-    fn own_log_entries(&self, case: Case) -> u64 {
-        match case {
-            Case::WriteAfterJoin => 2,
-            Case::Create
-            | Case::Update
-            | Case::Delete
-            | Case::LeaveNetwork
-            | Case::JoinPopulatedNetwork
-            | Case::JoinNetwork => 1,
-        }
     }
 }
 

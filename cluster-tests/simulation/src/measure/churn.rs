@@ -3,10 +3,10 @@
 //! Every 20 ms another node creates eight entries; every fifth time one node leaves or joins. One write is tracked until
 //! all permanently attached nodes show it.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use rand::RngExt;
-use weft_sim::{TrafficCounters, world::draw};
+use weft_sim::world::draw;
 
 use super::{Cell, NETWORK, Sample, Watched, observe::wait_until_idle};
 
@@ -19,17 +19,12 @@ const MOVERS: usize = 5;
 /// Time limit for the tracked write after the churn, and then for convergence.
 const LIMIT: Duration = Duration::from_secs(30);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.map(|seed| sample(cell, seed)).collect()
-}
-
-fn sample(cell: &Cell, seed: u64) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
     wait_until_idle(&mut world);
     let movers = cell.nodes / MOVERS;
     let stable = cell.nodes - movers;
     let tracked = world.rng.random_range(STEPS / 5..STEPS * 4 / 5);
-    let before = TrafficCounters::of(&world);
 
     for step in 0..STEPS {
         write_untracked(&mut world, step % cell.nodes);
@@ -49,12 +44,10 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
         world.run_for(STEP - part);
     }
 
-    let tally = TrafficCounters::of(&world).since(&before);
     let seen = world.run_until(STEP, LIMIT, |world| world.observer.pending() == 0);
     let agreed = world.run_until(STEP * 10, LIMIT, agree);
     Sample {
         took: world.observer.all().longest(),
-        copies_per_node: tally.copies(0),
         diverged: Some(agreed.is_none()),
         violations: u64::from(seen.is_none()),
         ..Sample::default()

@@ -1,6 +1,6 @@
 //! Two writers of one key at the same instant: all nodes must soon show the same value.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use weft_core::model::Value;
 use weft_sim::{EntryAddress, world::draw};
@@ -10,11 +10,7 @@ use super::{Cell, NETWORK, Sample, Watched, observe::observe};
 /// Time limit until all nodes show the later write.
 const LIMIT: Duration = Duration::from_secs(10);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.map(|seed| sample(cell, seed)).collect()
-}
-
-fn sample(cell: &Cell, seed: u64) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
     let first = draw(&mut world.rng, cell.nodes);
     let second = (first + 1 + draw(&mut world.rng, cell.nodes - 1)) % cell.nodes;

@@ -1,7 +1,7 @@
 //! A node crashes while some others repeatedly pause: the time until the first node detects it, and until its entry is
 //! hidden on all running nodes.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use weft_sim::{
     TrafficCounters,
@@ -9,7 +9,7 @@ use weft_sim::{
 };
 
 use super::{
-    Cell, NETWORK, Sample, Watched,
+    Cell, NETWORK, Sample,
     observe::{rest, wait_until_idle},
     starved::PausedNodes,
 };
@@ -22,14 +22,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for the node to rejoin before the next crash.
 const BACK_FOR: Duration = Duration::from_secs(5);
 
-/// Takes one sample per seed.
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    let mut world = cell.world(seeds.start, 0);
-    wait_until_idle(&mut world);
-    seeds.map(|_| sample(&mut world)).collect()
-}
-
-fn sample(world: &mut Watched) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
+    let world = &mut cell.world(seed, 0);
+    wait_until_idle(world);
     let nodes = world.machines.len();
     let at = draw(&mut world.rng, nodes);
     let (address, value) = world.draw_entry(NETWORK);

@@ -1,6 +1,6 @@
 //! Counts how often a healthy node is marked as down while some others repeatedly pause.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use weft_sim::{TrafficCounters, world::machine_of};
 
@@ -10,11 +10,7 @@ use super::{Cell, Sample, starved::PausedNodes};
 const OBSERVE_FOR: Duration = Duration::from_secs(600);
 const STEP: Duration = Duration::from_millis(500);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.map(|seed| sample(cell, seed)).collect()
-}
-
-fn sample(cell: &Cell, seed: u64) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
     let mut starved = PausedNodes::draw(&mut world, None);
     let before = TrafficCounters::of(&world);

@@ -1,6 +1,6 @@
 //! Traffic of nodes without any changes, by number of entries.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use weft_sim::TrafficCounters;
 
@@ -10,12 +10,8 @@ use super::{Cell, Sample};
 const SETTLE_FOR: Duration = Duration::from_secs(10);
 const COUNT_FOR: Duration = Duration::from_secs(60);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.map(|seed| sample(cell, seed)).collect()
-}
-
 /// The bytes of a sample are those of one node in one second. A healthy node that is marked as down is a violation.
-fn sample(cell: &Cell, seed: u64) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, cell.entries);
     world.run_for(SETTLE_FOR);
     let before = TrafficCounters::of(&world);
@@ -23,7 +19,6 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     let tally = TrafficCounters::of(&world).since(&before);
     let node_seconds = cell.nodes as f64 * COUNT_FOR.as_secs_f64();
     Sample {
-        case: cell.profile.name(),
         bytes_per_node: Some(tally.bytes as f64 / node_seconds),
         violations: world.observer.take_downs().len() as u64,
         ..Sample::default()

@@ -2,7 +2,7 @@
 //!
 //! Certificates and the leader are not simulated: each node receives the current member list of the seed node.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use rand::RngExt;
 use weft_sim::{ArrivalObserver, Simulation, TrafficCounters};
@@ -15,11 +15,7 @@ const JOIN_WITHIN: f64 = 0.1;
 const LIMIT: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.map(|seed| sample(cell, seed)).collect()
-}
-
-fn sample(cell: &Cell, seed: u64) -> Sample {
+pub(super) fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = Simulation::unstarted(
         seed,
         cell.nodes,

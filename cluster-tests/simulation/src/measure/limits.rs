@@ -1,20 +1,23 @@
 //! The required results by measure, size and loss. A limit applies to its size and all smaller ones.
 
-use super::{Cell, Measure, Profile, Row};
+use super::{Cell, Measure, Row};
+
+/// Limit of a node's idle traffic.
+const IDLE_BYTES_PER_SECOND: f64 = 1000.0;
 
 /// Upper limits of a row; `None` is unlimited.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
-pub struct Limits {
+pub(super) struct Limits {
     /// Median time, in milliseconds.
-    pub p50_ms: Option<f64>,
+    p50_ms: Option<f64>,
     /// Maximum time, in milliseconds.
-    pub max_ms: Option<f64>,
+    max_ms: Option<f64>,
     /// Bytes sent per node.
-    pub bytes_per_node: Option<f64>,
+    bytes_per_node: Option<f64>,
     /// Bytes sent per node and second without any changes.
-    pub bytes_per_node_s: Option<f64>,
+    bytes_per_node_s: Option<f64>,
     /// Total bytes sent, as a multiple of the content.
-    pub times_content: Option<f64>,
+    times_content: Option<f64>,
 }
 
 impl Limits {
@@ -43,18 +46,18 @@ impl Limits {
 }
 
 /// Returns the limits of a cell's summary row, or of the row of one case.
-pub fn limits(cell: &Cell, case: Option<&str>) -> Limits {
+pub(super) fn limits(cell: &Cell, case: Option<&str>) -> Limits {
     match cell.measure {
         Measure::Change => change(cell),
         Measure::Burst => burst(cell),
         Measure::Churn if cell.nodes <= 1000 && cell.loss_pct <= 30.0 => Limits::max(50.0),
         Measure::Idle if cell.loss_pct <= 30.0 => Limits {
-            bytes_per_node: Some(steady(cell)),
+            bytes_per_node: Some(IDLE_BYTES_PER_SECOND),
             ..Limits::default()
         },
         Measure::Return if case.is_none_or(|case| case == "crash hidden") => crash(cell),
         Measure::Crash if cell.loss_pct <= 30.0 => Limits {
-            bytes_per_node_s: Some(steady(cell)),
+            bytes_per_node_s: Some(IDLE_BYTES_PER_SECOND),
             ..crash(cell)
         },
         Measure::Join if cell.nodes <= 1000 && cell.loss_pct == 0.0 => Limits::max(2000.0),
@@ -72,19 +75,7 @@ pub fn limits(cell: &Cell, case: Option<&str>) -> Limits {
 }
 
 fn crash(cell: &Cell) -> Limits {
-    match (cell.nodes, cell.profile) {
-        (0..=100, Profile::Lan) => Limits::max(2500.0),
-        (101..=1000, Profile::Lan) => Limits::max(3000.0),
-        (_, Profile::Lan | Profile::Wan) => Limits::default(),
-    }
-}
-
-/// Limit of a node's idle traffic, in bytes per second.
-fn steady(cell: &Cell) -> f64 {
-    match cell.profile {
-        Profile::Lan => 1000.0,
-        Profile::Wan => 300.0,
-    }
+    Limits::max(if cell.nodes <= 100 { 2500.0 } else { 3000.0 })
 }
 
 /// Any packet loss up to 30 % has the limits of 30 %.

@@ -1,7 +1,7 @@
 //! Measurements in virtual time: how fast a change reaches all nodes, and its network traffic. One file for each measure.
 //!
 //! A [`Cell`] is one measure with one cluster size and packet loss. Each of its seeds gives a sample, and a [`Row`]
-//! summarises them. The simulated clusters of a cell run on all cores; the same seeds give the same row.
+//! summarises them. The same seeds give the same row.
 
 mod burst;
 mod cell;
@@ -14,16 +14,13 @@ mod idle;
 mod joining;
 mod limits;
 mod observe;
-mod part;
 mod repeated_faults;
 mod returning;
 mod row;
 mod starved;
 mod unnoticed;
 
-pub use cell::{Cell, Measure, Profile};
-pub use limits::{Limits, limits};
-pub use part::Part;
+pub use cell::{Cell, Measure};
 pub use row::Row;
 
 use std::time::Duration;
@@ -46,8 +43,6 @@ struct Sample {
     took: Option<Duration>,
     /// Average bytes that a node sent for the change.
     bytes_per_node: Option<f64>,
-    /// How often a node received each log entry that it lacked, on average.
-    copies_per_node: Option<f64>,
     /// Total bytes sent, as a multiple of the keys and values that each node needed once.
     times_content: Option<f64>,
     /// Whether nodes that should have the same data differ.

@@ -50,8 +50,6 @@ pub(super) struct Observed {
     pub(super) took: Option<Duration>,
     /// Bytes sent above the idle traffic.
     pub(super) bytes: f64,
-    /// Total traffic during the observation.
-    pub(super) tally: TrafficCounters,
 }
 
 /// Runs the cluster idle, calls `change`, which registers the expected results, and observes until all have arrived or
@@ -80,7 +78,6 @@ pub(super) fn observe(
     Observed {
         took: took.filter(|_| unseen == 0),
         bytes: (tally.bytes as f64 - idle * lasted.as_secs_f64()).max(0.0),
-        tally,
     }
 }
 

@@ -60,18 +60,12 @@ impl RepeatedFault {
     }
 }
 
-/// Takes one sample of each fault per seed, and one with all faults.
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    let each = RepeatedFault::ALL.map(|one| (one.name(), vec![one]));
-    let kinds: Vec<_> = each
-        .into_iter()
-        .chain([("any", RepeatedFault::ALL.to_vec())])
-        .collect();
-    let of_seed = |seed| kinds.iter().map(move |kind| (seed, kind));
-    seeds
-        .flat_map(of_seed)
-        .map(|(seed, (case, kinds))| sample(cell, seed, case, kinds))
-        .collect()
+/// Takes one sample of each fault, and one with all faults.
+pub(super) fn samples(cell: &Cell, seed: u64) -> Vec<Sample> {
+    let mut samples =
+        Vec::from(RepeatedFault::ALL.map(|one| sample(cell, seed, one.name(), &[one])));
+    samples.push(sample(cell, seed, "any", &RepeatedFault::ALL));
+    samples
 }
 
 fn sample(cell: &Cell, seed: u64, case: &'static str, kinds: &[RepeatedFault]) -> Sample {

@@ -2,7 +2,7 @@
 //! until the entry is visible everywhere again. Also measures the traffic of the return, including the entries that
 //! others wrote meanwhile.
 
-use std::{collections::BTreeSet, ops::Range, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use weft_core::model::Value;
 use weft_sim::{
@@ -42,21 +42,18 @@ impl AbsenceReason {
     }
 }
 
-/// Takes two samples for each reason per seed: hidden, and returned.
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    let mut world = cell.world(seeds.start, 0);
+/// Takes two samples for each reason: hidden, and returned.
+pub(super) fn samples(cell: &Cell, seed: u64) -> Vec<Sample> {
+    let mut world = cell.world(seed, 0);
     wait_until_idle(&mut world);
-    let mut samples = Vec::new();
-    for _ in seeds {
-        for away in [
-            AbsenceReason::Crash,
-            AbsenceReason::Partition,
-            AbsenceReason::Pause,
-        ] {
-            samples.extend(sample(&mut world, away, cell.entries));
-        }
-    }
-    samples
+    let reasons = [
+        AbsenceReason::Crash,
+        AbsenceReason::Partition,
+        AbsenceReason::Pause,
+    ];
+    reasons
+        .map(|away| sample(&mut world, away, cell.entries))
+        .concat()
 }
 
 fn sample(world: &mut Watched, away: AbsenceReason, entries: usize) -> [Sample; 2] {

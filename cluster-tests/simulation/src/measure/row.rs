@@ -2,31 +2,15 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Cell, Limits, Measure, Part, Sample, limits};
+use super::{Cell, Measure, Sample, limits::limits};
 
-/// The result of a cell or of one of its cases. Values that do not apply are null.
+/// The result of a cell or of one of its cases. Values that do not apply are `None`.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Row {
-    /// The measure.
-    pub measure: &'static str,
-    /// The case; null for the summary.
+    /// The case; `None` for the summary.
     pub case: Option<&'static str>,
-    /// Number of machines.
-    pub nodes: usize,
-    /// Number of entries that existed or were created.
-    pub entries: usize,
-    /// Percentage of lost datagrams.
-    pub loss_pct: f64,
-    /// Push targets of a new log entry: steps along the ring on either side + random nodes.
-    pub scheme: String,
-    /// The disabled part of the membership protocol; null for none.
-    pub without: Option<&'static str>,
-    /// Number of seeds.
-    pub seeds: u64,
     /// Median time until all nodes showed a change, in milliseconds.
     pub p50_ms: Option<f64>,
-    /// 90th percentile of the same.
-    pub p90_ms: Option<f64>,
     /// Maximum of the same, without the late ones, which are counted in `violations`.
     pub max_ms: Option<f64>,
     /// Average bytes sent by a node, without UDP, TCP and IP headers: for a change or a burst the bytes above its idle
@@ -38,8 +22,6 @@ pub struct Row {
     pub first_ms: Option<f64>,
     /// How often a healthy node was marked as down.
     pub false_downs: Option<u64>,
-    /// How often a node received each log entry that it lacked, on average.
-    pub copies_per_node: Option<f64>,
     /// Total bytes sent, as a multiple of the keys and values that each node needed once.
     pub times_content: Option<f64>,
     /// Number of samples after which nodes had different data.
@@ -91,31 +73,20 @@ impl Row {
         first.sort_unstable();
         let diverged = samples.iter().filter_map(|sample| sample.diverged);
         let false_downs = samples.iter().filter_map(|sample| sample.false_downs);
-        let is_idle = cell.measure == Measure::Idle;
         let mut row = Self {
-            measure: cell.measure.name(),
-            case: case.or_else(|| is_idle.then(|| cell.profile.name())),
-            nodes: cell.nodes,
-            entries: cell.entries,
-            loss_pct: cell.loss_pct,
-            scheme: format!("{}+{}", cell.scheme.near, cell.scheme.random),
-            without: cell.without.map(Part::name),
-            seeds: cell.seeds,
+            case,
             p50_ms: millis(&took, 0.5),
-            p90_ms: millis(&took, 0.9),
             max_ms: millis(&took, 1.0),
-            bytes_per_node: mean(|sample| sample.bytes_per_node).map(|bytes| rounded(bytes, 1)),
-            bytes_per_node_s: mean(|sample| sample.bytes_per_node_s).map(|bytes| rounded(bytes, 1)),
+            bytes_per_node: mean(|sample| sample.bytes_per_node),
+            bytes_per_node_s: mean(|sample| sample.bytes_per_node_s),
             first_ms: millis(&first, 0.5),
             false_downs: false_downs.fold(None, |sum, more| Some(sum.unwrap_or(0) + more)),
-            copies_per_node: mean(|sample| sample.copies_per_node).map(|copies| rounded(copies, 2)),
-            times_content: mean(|sample| sample.times_content).map(|times| rounded(times, 2)),
+            times_content: mean(|sample| sample.times_content),
             diverged: diverged.fold(None, |sum, one| Some(sum.unwrap_or(0) + u64::from(one))),
             violations: samples.iter().map(|sample| sample.violations).sum(),
             missed: Vec::new(),
         };
-        let limits: Limits = limits(cell, case);
-        row.missed = limits.missed_by(&row);
+        row.missed = limits(cell, case).missed_by(&row);
         row
     }
 
@@ -134,12 +105,7 @@ fn by_case(samples: &[Sample], case: &str) -> Vec<Sample> {
 fn millis(sorted: &[Duration], share: f64) -> Option<f64> {
     let rank = (share * sorted.len() as f64).ceil().max(1.0) as usize;
     let found = sorted.get(rank - 1)?;
-    Some(rounded(found.as_secs_f64() * 1e3, 3))
-}
-
-fn rounded(number: f64, digits: i32) -> f64 {
-    let scale = 10_f64.powi(digits);
-    (number * scale).round() / scale
+    Some(found.as_micros() as f64 / 1e3)
 }
 
 #[cfg(test)]

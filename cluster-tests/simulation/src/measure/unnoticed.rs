@@ -1,7 +1,7 @@
 //! Writes just after a fifth of the nodes crashed, before all others have detected it: the time until all live nodes show
 //! them.
 
-use std::{collections::BTreeSet, ops::Range, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use weft_sim::world::draw;
 
@@ -18,11 +18,7 @@ const WRITES: u32 = 10;
 const LIMIT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    seeds.flat_map(|seed| of_seed(cell, seed)).collect()
-}
-
-fn of_seed(cell: &Cell, seed: u64) -> Vec<Sample> {
+pub(super) fn samples(cell: &Cell, seed: u64) -> Vec<Sample> {
     let mut world = cell.world(seed, 0);
     wait_until_idle(&mut world);
     rest(&mut world);

@@ -1,11 +1,11 @@
 //! Small cells of the tables. The results are the same on every machine, because time is virtual.
 
-use simulation::measure::{Cell, Measure, Part, Profile, Row};
-use weft_core::netdb::PushScheme;
+use simulation::measure::{Cell, Measure, Row};
+use weft_core::model::Mutation;
 
 /// Runs a cell and returns its summary row.
 fn measure(cell: Cell) -> Row {
-    let mut rows = cell.run(&|| {});
+    let mut rows = cell.run();
     rows.swap_remove(0)
 }
 
@@ -17,9 +17,7 @@ fn cell(measure: Measure, nodes: usize, seeds: u64) -> Cell {
         loss_pct: 0.0,
         seeds,
         seed_base: 0,
-        scheme: PushScheme::default(),
-        without: None,
-        profile: Profile::Lan,
+        defect: None,
     }
 }
 
@@ -65,7 +63,7 @@ fn idle_traffic_is_within_limits_with_packet_loss() {
 
 #[test]
 fn change_is_not_delayed_by_crashed_nodes() {
-    let rows = cell(Measure::Unnoticed, 25, 6).run(&|| {});
+    let rows = cell(Measure::Unnoticed, 25, 6).run();
 
     assert!(rows.iter().all(Row::is_good), "{rows:#?}");
     let slowest = rows.last().and_then(|row| row.max_ms);
@@ -117,14 +115,14 @@ fn healthy_nodes_are_not_marked_down_while_others_pause() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn reports_of_faulty_nodes_mark_no_healthy_node_as_down() {
-    let without = |without| {
+    let with = |defect| {
         measure(Cell {
-            without,
+            defect,
             ..cell(Measure::Hardship, 10, 1)
         })
     };
 
-    let (whole, believing) = (without(None), without(Some(Part::Hearsay)));
+    let (whole, believing) = (with(None), with(Some(Mutation::AcceptIndirectClaims)));
 
     assert_good(&whole);
     assert_eq!(whole.false_downs, Some(0));
@@ -178,5 +176,5 @@ fn same_seeds_give_same_row() {
         ..cell(Measure::Change, 5, 2)
     };
 
-    assert_eq!(cell.run(&|| {}), cell.run(&|| {}));
+    assert_eq!(cell.run(), cell.run());
 }

@@ -57,7 +57,7 @@ pub(crate) async fn measure(
             weft.watch_route(engines.hosts()).await?,
             swarm.watch_route(engines.hosts()).await?,
         ];
-        engines.cut(CUT).await?;
+        engines.cut(CUT)?;
         let begun = Instant::now();
         let [first, second] = &mut routes;
         tokio::try_join!(
@@ -65,7 +65,7 @@ pub(crate) async fn measure(
             swarm.until_gone(second, begun)
         )?;
         tokio::time::sleep(LONGER * u32::try_from(number)?).await;
-        engines.heal(CUT).await?;
+        engines.heal(CUT)?;
         let begun = Instant::now();
         tokio::try_join!(weft.until_back(begun), swarm.until_back(begun))?;
     }

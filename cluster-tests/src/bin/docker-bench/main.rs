@@ -109,7 +109,7 @@ async fn main() -> anyhow::Result<()> {
 async fn measure(row: Row, program: &str, args: &Args, report: &mut Report) -> anyhow::Result<()> {
     let start = async || {
         let mut engines = Engines::start(program, 3).await?;
-        let dns = PublicDns::start(&engines).await?;
+        let dns = PublicDns::start(&engines)?;
         engines.start_weft().await?;
         net::create(&engines).await?;
         anyhow::Ok((engines, dns))

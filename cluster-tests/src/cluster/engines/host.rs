@@ -28,7 +28,7 @@ use crate::cluster::{
 };
 
 impl EngineHost {
-    pub(super) async fn create(
+    pub(super) fn create(
         program: &str,
         number: u8,
         engines: &Engines,
@@ -37,7 +37,7 @@ impl EngineHost {
         let name = format!("h{number}");
         let directory = engines.place.path().join(&name);
         let address = format!("10.77.0.{number}");
-        let namespace = connect(&engines.underlay, number, &address).await?;
+        let namespace = connect(&engines.underlay, number, &address)?;
         let host = Self {
             name,
             number,
@@ -117,7 +117,7 @@ impl EngineHost {
 
     /// Returns the path of the host's network namespace.
     pub fn network_namespace(&self) -> PathBuf {
-        format!("/run/netns/{}", self.namespace.name).into()
+        self.namespace.path()
     }
 
     /// Returns the process id of the daemon, if it runs.

@@ -21,10 +21,10 @@ use weft::api::client::Client;
 
 pub use self::public_dns::PublicDns;
 use super::{
+    Namespace,
     host_mounts::keep_mounts,
     host_processes::stop,
     image::{IMAGE, busybox, image},
-    namespace::Namespace,
     node,
 };
 
@@ -100,9 +100,9 @@ impl Engines {
         check().context("cannot start a Docker engine")?;
         // The path of a unix socket is limited to 107 bytes, so the names are short.
         let place = tempfile::Builder::new().prefix("wd").tempdir()?;
-        let underlay = Namespace::create("u").await?;
-        underlay.ip("link add name shared type bridge").await?;
-        underlay.ip("link set shared up").await?;
+        let underlay = Namespace::create()?;
+        underlay.ip_line("link add name shared type bridge")?;
+        underlay.ip_line("link set shared up")?;
         let mut engines = Self {
             hosts: Vec::new(),
             underlay,
@@ -111,7 +111,7 @@ impl Engines {
         };
         let image = image(engines.place.path()).await?;
         for number in 1..=count {
-            let host = EngineHost::create(program, number, &engines, has_dns_server).await?;
+            let host = EngineHost::create(program, number, &engines, has_dns_server)?;
             engines.hosts.push(host);
         }
         for host in &mut engines.hosts {
@@ -166,15 +166,15 @@ impl Engines {
     }
 
     /// Disconnects a host from the others, as in a power failure.
-    pub async fn cut(&self, at: usize) -> anyhow::Result<()> {
+    pub fn cut(&self, at: usize) -> anyhow::Result<()> {
         let port = format!("link set v{} down", at + 1);
-        self.underlay.ip(&port).await
+        self.underlay.ip_line(&port)
     }
 
     /// Connects a host again.
-    pub async fn heal(&self, at: usize) -> anyhow::Result<()> {
+    pub fn heal(&self, at: usize) -> anyhow::Result<()> {
         let port = format!("link set v{} up", at + 1);
-        self.underlay.ip(&port).await
+        self.underlay.ip_line(&port)
     }
 
     /// Switches a host off, as in a power failure: ends all its processes, and removes its links, namespaces and the files in
@@ -193,7 +193,7 @@ impl Engines {
             }
             .with_context(|| format!("cannot remove {}", path.display()))?;
         }
-        host.namespace = connect(&self.underlay, host.number, &host.address).await?;
+        host.namespace = connect(&self.underlay, host.number, &host.address)?;
         host.mounts = keep_mounts(&host.namespace, &host.directory, &host.program)?;
         host.shell(NEW_BOOT_ID, &[]).await.map(drop)
     }
@@ -249,26 +249,25 @@ impl Drop for Engines {
 }
 
 /// Creates the network namespace of a host, and connects it to the other hosts.
-async fn connect(underlay: &Namespace, number: u8, address: &str) -> anyhow::Result<Namespace> {
+fn connect(underlay: &Namespace, number: u8, address: &str) -> anyhow::Result<Namespace> {
     // After a reboot, the kernel removes the old link with its namespace, but only some time later.
-    let _ = underlay.ip(&format!("link delete v{number}")).await;
-    let namespace = Namespace::create(&number.to_string()).await?;
+    let _ = underlay.ip_line(&format!("link delete v{number}"));
+    let namespace = Namespace::create()?;
     let inside = &namespace.name;
     // A host keeps its MAC address over a reboot.
     let mac = format!("02:77:00:00:00:{number:02x}");
     let peer = format!("peer name eth0 address {mac} netns {inside}");
     let wire = format!("link add v{number} type veth {peer}");
-    underlay.ip(&wire).await?;
+    underlay.ip_line(&wire)?;
     let up = format!("link set v{number} master shared up");
-    underlay.ip(&up).await?;
+    underlay.ip_line(&up)?;
     for words in [
-        "link set lo up".to_owned(),
         format!("addr add {address}/24 dev eth0"),
         "link set eth0 up".to_owned(),
         // By default the gateway does not exist, but containers need a default route.
         format!("route add default via {GATEWAY}"),
     ] {
-        namespace.ip(&words).await?;
+        namespace.ip_line(&words)?;
     }
     Ok(namespace)
 }

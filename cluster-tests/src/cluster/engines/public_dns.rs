@@ -56,7 +56,7 @@ impl PublicDns {
     pub async fn add_ipv6_gateway(engines: &Engines) -> anyhow::Result<()> {
         let gateway = Self::IPV6_GATEWAY;
         let add = format!("address add {gateway}/64 dev shared nodad");
-        engines.underlay.ip(&add).await?;
+        engines.underlay.ip_line(&add)?;
         for host in engines.hosts() {
             Self::use_ipv6_gateway(host).await?;
         }
@@ -69,24 +69,23 @@ impl PublicDns {
         host.shell("echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad", &[])
             .await?;
         let add = format!("address add fd77::{}/64 dev eth0 nodad", host.number);
-        host.namespace.ip(&add).await?;
+        host.namespace.ip_line(&add)?;
         host.namespace
-            .ip(&format!("route add default via {}", Self::IPV6_GATEWAY))
-            .await
+            .ip_line(&format!("route add default via {}", Self::IPV6_GATEWAY))
     }
 
     /// Starts both servers for UDP and TCP, and writes the first one into `/etc/resolv.conf` of each host.
-    pub async fn start(engines: &Engines) -> anyhow::Result<Self> {
+    pub fn start(engines: &Engines) -> anyhow::Result<Self> {
         // By default a bridge has the lowest MAC address of its ports, which changes when a host reboots.
         let fix = "link set shared address 02:77:00:00:00:fe";
-        engines.underlay.ip(fix).await?;
+        engines.underlay.ip_line(fix)?;
         let mut servers = JoinSet::new();
         for (server, address) in [
             (Self::SERVER, Self::ANSWER),
             (Self::OTHER_SERVER, Self::OTHER_ANSWER),
         ] {
             let add = format!("address replace {server}/24 dev shared");
-            engines.underlay.ip(&add).await?;
+            engines.underlay.ip_line(&add)?;
             let (udp, tcp) = sockets(&engines.underlay.name, server)?;
             servers.spawn(serve_udp(udp, address));
             servers.spawn(serve_tcp(tcp, address));

@@ -89,13 +89,7 @@ fn before_release_status_names_most_causes() -> anyhow::Result<()> {
 
 #[expect(clippy::print_stdout, reason = "the counts are a result")]
 fn run_seeds(default: Range<u64>, at_once: usize) -> anyhow::Result<Vec<Outcome>> {
-    let seeds = match std::env::var("WEFT_SEEDS") {
-        Ok(text) => {
-            let (first, end) = text.split_once("..").context("no range")?;
-            first.parse()?..end.parse()?
-        }
-        Err(_) => default,
-    };
+    let seeds = cluster_tests::seeds::chosen()?.unwrap_or(default);
     let next = AtomicU64::new(seeds.start);
     let work = || {
         let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));

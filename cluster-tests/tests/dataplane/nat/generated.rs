@@ -84,7 +84,7 @@ async fn ipv6_sites_connect_after_each_fault() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and conntrack"]
 async fn before_release_containers_of_many_sites_connect() -> anyhow::Result<()> {
-    for seed in seeds_or(200..220)? {
+    for seed in cluster_tests::seeds::chosen()?.unwrap_or(200..220) {
         run_seed(seed, 2).await?.end().await?;
     }
     Ok(())
@@ -96,7 +96,7 @@ async fn before_release_sites_connect_with_kernel_wireguard() -> anyhow::Result<
     if repeat_in_guest("sites_connect_with_kernel_wireguard").await? {
         return Ok(());
     }
-    for seed in seeds_or(200..205)? {
+    for seed in cluster_tests::seeds::chosen()?.unwrap_or(200..205) {
         // The guest's processors are emulated, so it gets fewer hosts.
         let lab = run_seed(seed, 1).await?;
 
@@ -107,14 +107,6 @@ async fn before_release_sites_connect_with_kernel_wireguard() -> anyhow::Result<
         lab.end().await?;
     }
     Ok(())
-}
-
-fn seeds_or(default: Range<u64>) -> anyhow::Result<Range<u64>> {
-    let Ok(text) = std::env::var("WEFT_SEEDS") else {
-        return Ok(default);
-    };
-    let (first, end) = text.split_once("..").context("no range")?;
-    Ok(first.parse()?..end.parse()?)
 }
 
 #[expect(clippy::print_stdout, reason = "shows what each seed has tested")]

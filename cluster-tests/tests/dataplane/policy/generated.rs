@@ -61,9 +61,7 @@ struct PolicyLab {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
 async fn connections_equal_the_model_and_the_listing() -> anyhow::Result<()> {
-    let seeds = std::env::var("WEFT_SEEDS").unwrap_or("0..2".to_owned());
-    let (first, end) = seeds.split_once("..").context("no range")?;
-    for seed in first.parse()?..end.parse()? {
+    for seed in cluster_tests::seeds::chosen()?.unwrap_or(0..2) {
         run(seed).await.with_context(|| format!("seed {seed}"))?;
     }
     Ok(())

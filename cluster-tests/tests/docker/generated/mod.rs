@@ -59,18 +59,14 @@ async fn projects_live_as_with_bridges() -> anyhow::Result<()> {
 )]
 pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
     let has_life = kind == RuntimeKind::DockerWithLife;
-    let chosen = std::env::var("WEFT_SEEDS").ok();
-    let seeds = match chosen.as_ref().map(|range| range.split_once("..")) {
-        Some(range) => {
-            let (first, end) = range.context("WEFT_SEEDS is not FIRST..END")?;
-            (first.parse()?..end.parse()?).collect()
-        }
+    let seeds = match cluster_tests::seeds::chosen()? {
+        Some(range) => range.collect(),
         None if has_life => LIFE_SEEDS.to_vec(),
         None if kind == RuntimeKind::Podman => PODMAN_SEEDS.to_vec(),
         None => GATE_SEEDS.to_vec(),
     };
     let mut engines = Engines::start(WEFT, 2 + u8::from(has_life)).await?;
-    let _dns = PublicDns::start(&engines).await?;
+    let _dns = PublicDns::start(&engines)?;
     PublicDns::add_ipv6_gateway(&engines).await?;
     let runtime = match kind {
         RuntimeKind::Docker | RuntimeKind::DockerWithLife => Runtime::docker(&mut engines).await?,

@@ -60,7 +60,7 @@ impl Scenario {
     /// Starts the hosts, the servers, and then the clients.
     pub(super) async fn start(overlay: Overlay) -> anyhow::Result<Self> {
         let mut engines = Engines::start(WEFT, 2).await?;
-        let _dns = PublicDns::start(&engines).await?;
+        let _dns = PublicDns::start(&engines)?;
         images::import(engines.hosts(), "look", RECIPE).await?;
         match overlay {
             Overlay::Weft => engines.start_weft().await?,

@@ -81,7 +81,7 @@ impl NodeContainer {
 }
 
 /// Runs `docker`, and returns its standard output.
-pub(crate) async fn docker(arguments: &[&str]) -> anyhow::Result<String> {
+pub async fn docker(arguments: &[&str]) -> anyhow::Result<String> {
     let printed = printed(docker_command(arguments)).await;
     printed.with_context(|| format!("`docker {}` failed", arguments[0]))
 }

@@ -10,8 +10,8 @@ use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep};
 use weft_api::http::types::Status;
 
-use self::containers::docker;
-pub(crate) use self::project::{ComposeProject, chosen_name};
+pub(crate) use self::project::chosen_name;
+pub use self::{containers::docker, project::ComposeProject};
 use crate::{local::check_neighbour_limit, memory::ClusterSize};
 
 /// The services `node1` to `node3`.

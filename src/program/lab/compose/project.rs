@@ -17,7 +17,9 @@ const COMPOSE_FILE: &str = include_str!("../../../../docker-compose.yml");
 const DEFAULT_NAME: &str = "weft";
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
-pub(crate) struct ComposeProject {
+/// A project with the cluster.
+#[derive(Debug)]
+pub struct ComposeProject {
     program: &'static [&'static str],
     /// The options that select the files and the project.
     options: Vec<OsString>,
@@ -47,10 +49,16 @@ impl ComposeProject {
         Ok(project)
     }
 
+    /// Returns a project with the file that is part of the program.
+    pub async fn named(name: &str, image: &str) -> anyhow::Result<Self> {
+        let mut project = Self::find(image).await?;
+        project.use_own_file(name)?;
+        Ok(project)
+    }
+
     /// Returns a project in which all nodes have these settings. Its name is also that of its image.
     pub(crate) async fn with_settings(name: &str, settings: &NodeSettings) -> anyhow::Result<Self> {
-        let mut project = Self::find(name).await?;
-        project.use_own_file(name)?;
+        let mut project = Self::named(name, name).await?;
         let config = project.directory.path().join("weft.toml");
         fs::write(&config, settings.to_toml())?;
         let node = json!({
@@ -124,7 +132,7 @@ impl ComposeProject {
     }
 
     /// Runs a command of Compose, and returns its standard output.
-    pub(super) async fn read(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    pub async fn read(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = self.command(arguments);
         command.process_group(0);
         let printed = containers::printed(command).await;
@@ -168,7 +176,8 @@ impl ComposeProject {
         self.command(&["up", "--detach", "--no-build", "--scale", &scale])
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    /// Returns a command of Compose for this project.
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.program[0]);
         command
             .args(&self.program[1..])
