@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use weft_cluster::Cluster;
 use weft_store::Store;
 use weft_transport::{
-    RetryLog, clock,
+    Backoff, RetryLog, clock,
     join::{self, JoinError},
 };
 
@@ -30,7 +30,7 @@ pub(crate) async fn when_expired(
     advertised: SocketAddr,
 ) {
     let log = RetryLog::default();
-    let mut pause = RETRY_AFTER;
+    let mut pauses = Backoff::new((RETRY_AFTER, CHECK_EVERY));
     loop {
         let left = cluster.trust.certificates.time_left();
         let mut is_refused = false;
@@ -44,12 +44,10 @@ pub(crate) async fn when_expired(
             }
         }
         // A removed node would fill the log of the leader.
-        pause = if is_refused {
-            (pause * 2).min(CHECK_EVERY)
-        } else {
-            RETRY_AFTER
-        };
-        sleep(left.clamp(pause, CHECK_EVERY)).await;
+        if !is_refused {
+            pauses.reset();
+        }
+        sleep(left.clamp(pauses.next_delay(), CHECK_EVERY)).await;
     }
 }
 

@@ -30,7 +30,8 @@ impl Backoff {
         self.next = self.first;
     }
 
-    fn next_delay(&mut self) -> Duration {
+    #[doc(hidden)]
+    pub fn next_delay(&mut self) -> Duration {
         let delay = self.next;
         self.next = (delay * 2).min(self.longest);
         delay

@@ -27,7 +27,7 @@ use weft_core::{
 };
 use weft_raft::Raft;
 use weft_transport::{
-    Handle, Stopped,
+    Backoff, Handle, Stopped,
     join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
     streams::{Caller, Dialer, Service, Tls},
     trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
@@ -43,8 +43,7 @@ use crate::{
 const LEADER_DEADLINE: Duration = Duration::from_secs(8);
 
 /// Shortest and longest pause before the leader is asked for the token again.
-const TOKEN_PAUSE_MIN: Duration = Duration::from_millis(20);
-const TOKEN_PAUSE_MAX: Duration = Duration::from_secs(1);
+const TOKEN_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// Time limit for a sign of life of a node that is to be replaced.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -352,14 +351,14 @@ impl JoinService {
     /// Repeats [`Self::ask_token`] for a while. A node that has just joined may neither know nor reach the leader yet.
     async fn wait_for_token(&self) -> Result<JoinToken, ControllerError> {
         let deadline = Instant::now() + LEADER_DEADLINE;
-        let mut pause = TOKEN_PAUSE_MIN;
+        let mut pauses = Backoff::new(TOKEN_PAUSES);
         loop {
+            let pause = pauses.next_delay();
             match self.ask_token().await {
                 Err(ControllerError::NoLeader) if Instant::now() + pause < deadline => {}
                 result => return result,
             }
             sleep(pause).await;
-            pause = TOKEN_PAUSE_MAX.min(pause * 2);
         }
     }
 

@@ -19,7 +19,7 @@ use tokio::{
 use weft_controller::{Controller, Faults};
 use weft_core::{model::printable, phrases::IN_USE_BY};
 use weft_plugin::{CallError, Client};
-use weft_transport::clock::wall;
+use weft_transport::{Backoff, clock::wall};
 
 use super::{
     ContainerFiles, ReconcileError,
@@ -33,8 +33,7 @@ use super::{
 };
 
 /// First and longest pause between two searches, each with one attempt for each container.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// Longest pause while a container waits.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Time limit of a request. A start may wait two minutes for a leader.
@@ -132,21 +131,21 @@ impl FailedStarts {
     }
 
     pub(super) async fn run(mut self, signals: StartSignals) -> Infallible {
-        let mut pause = PAUSE_MIN;
+        let mut pauses = Backoff::new(PAUSES);
         loop {
             if let Err(error) = Box::pin(self.start_all(&signals)).await {
                 // The next search must be as complete as this one.
                 signals.notify_address_wait();
                 tracing::debug!(%error, "cannot search for containers that have failed to start, retrying");
             }
+            let pause = pauses.next_delay();
             if !self.failed.is_empty() {
                 // The attempts of this task are failures, too.
                 sleep(pause.min(RETRY_MAX)).await;
             } else if timeout(pause, signals.failure.notified()).await.is_ok() {
-                pause = PAUSE_MIN;
-                sleep(pause).await;
+                pauses.reset();
+                pauses.wait().await;
             }
-            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 
