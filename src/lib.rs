@@ -140,7 +140,7 @@
 //!   attached to.
 //! - **Cluster scope**: tables that every node has: attachments, certificates, and the decisions of Raft.
 //! - **Ephemeral**: a node without a data directory. It never returns, so the cluster removes it when it stays down.
-//! - **Floor**: position in a log up to which tombstones have been removed. A replica below it needs a snapshot.
+//! - **Floor** of a log: position up to which tombstones have been removed. A replica below it needs a snapshot.
 //! - **Generation**: the logs that a node writes during one boot. Entries of earlier generations are hidden.
 //! - **Network database** (netdb): the replicated tables of all networks. Each entry has one owner, the node that wrote it.
 //! - **Signed head**: position and hash of an owner's log with the owner's signature. Replicas apply log entries only up to one.
