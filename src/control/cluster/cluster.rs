@@ -54,6 +54,7 @@ impl Cluster {
         let cluster = Self::new(parts);
         let extension = Arc::new(WithoutContainers {
             context: cluster.context.clone(),
+            networks: cluster.networks.clone(),
             health: cluster.health.clone(),
             changes: cluster.changes.clone(),
         });

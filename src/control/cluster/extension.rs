@@ -35,9 +35,7 @@ pub struct HostPrefixes {
 
 pub trait Extension: Send + Sync {
     /// Returns its tasks. They start when the node has published its entries.
-    fn tasks(&self) -> Vec<BackgroundTask> {
-        Vec::new()
-    }
+    fn tasks(&self) -> Vec<BackgroundTask>;
 
     /// Reads the prefixes of this host, and reports those that overlap a network.
     fn read_prefixes(&self) -> BoxFuture<'_, HostPrefixes>;
@@ -49,9 +47,7 @@ pub trait Extension: Send + Sync {
         _endpoint: &'a str,
         _request: SandboxRequest,
     ) -> StepResult<'a, EndpointView> {
-        Box::pin(ready(Err(
-            DriverError::Sandbox(DataplaneError::NoLinks).into()
-        )))
+        no_links()
     }
 
     /// Joins an endpoint, and connects it to a TAP device.
@@ -61,9 +57,7 @@ pub trait Extension: Send + Sync {
         _endpoint: &'a str,
         _tap: String,
     ) -> StepResult<'a, EndpointView> {
-        Box::pin(ready(Err(
-            DriverError::Sandbox(DataplaneError::NoLinks).into()
-        )))
+        no_links()
     }
 
     /// Marks the stored endpoints whose sandbox does not exist as not joined.
@@ -174,4 +168,9 @@ pub trait Extension: Send + Sync {
 /// Returns the result of a step that has no work.
 pub(crate) fn done<T: Default + Send + 'static>() -> StepResult<'static, T> {
     Box::pin(ready(Ok(T::default())))
+}
+
+fn no_links() -> StepResult<'static, EndpointView> {
+    let error = DriverError::Sandbox(DataplaneError::NoLinks);
+    Box::pin(ready(Err(error.into())))
 }

@@ -12,13 +12,14 @@ use weft_core::{
     model::{Name, Prefix},
 };
 use weft_driver::{DriverError, Options};
-use weft_transport::{host_address::host_addresses, streams::CallRejection};
+use weft_transport::{clock::next_tick, host_address::host_addresses, streams::CallRejection};
 
 use crate::{
-    ChangeRecorder, Context, ControllerError, NodeHealth,
+    ChangeRecorder, Context, ControllerError, Networks, NodeHealth,
     calls::queries::MemberQuery,
-    extension::{Extension, HostPrefixes, StepResult},
+    extension::{BackgroundTask, Extension, HostPrefixes, StepResult},
     feature::NetworkFeature,
+    networks::routes::READ_EVERY,
 };
 
 /// The capability of such a member. If it leads, another member does the leader's work for the container network.
@@ -43,6 +44,7 @@ const UNCHECKED_OPTIONS: [&str; 5] = [
 
 pub(crate) struct WithoutContainers {
     pub(crate) context: Context,
+    pub(crate) networks: Networks,
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) changes: Arc<ChangeRecorder>,
 }
@@ -70,6 +72,16 @@ impl WithoutContainers {
 }
 
 impl Extension for WithoutContainers {
+    fn tasks(&self) -> Vec<BackgroundTask> {
+        let networks = self.networks.clone();
+        vec![Box::pin(async move {
+            loop {
+                next_tick(READ_EVERY).await;
+                networks.publish_routes().await?;
+            }
+        })]
+    }
+
     /// Returns the subnets of the interfaces. Other routes would need netlink.
     fn read_prefixes(&self) -> BoxFuture<'_, HostPrefixes> {
         let mut prefixes = HostPrefixes::default();

@@ -139,7 +139,7 @@ impl EmbeddedStart<'_> {
     async fn start_without_containers(self) -> Result<Started, DaemonError> {
         let embedding = self.embedding;
         let start = self.find_member().await?;
-        let mut node = start.join_gossip(PathPlan::default(), None).await?;
+        let mut node = start.join_gossip(PathPlan::default(), None, |_| {}).await?;
         let overlay = OverlayWithoutKernel::new(node.advertised.address.ip());
         let registry = embedding.registry(Arc::new(overlay))?;
         let cluster =

@@ -95,10 +95,12 @@ impl MemberStart {
     /// Checks that no other node has this identity, and starts the event loop and Raft.
     ///
     /// `paths` are the tunnels that the previous run has left. The number of this start is also stored beside `socket`.
+    /// `once_checked` gets the data directory as soon as the node is known to be a member.
     pub async fn join_gossip(
         self,
         paths: PathPlan,
         socket: Option<&Path>,
+        once_checked: impl FnOnce(&Path),
     ) -> Result<StartingMember, DaemonError> {
         let (settings, member, store) = (&self.settings, &self.member, &self.store);
         let (threads, progress) = (&self.threads, &self.progress);
@@ -120,6 +122,9 @@ impl MemberStart {
         let known = self
             .check_identity(&dialer, &advertised, &remembered, &earlier_paths)
             .await?;
+        if let Some(data_dir) = store.directory() {
+            once_checked(data_dir);
+        }
         let searched = search_start.elapsed();
         let unchecked =
             PendingCheck::begin(&dialer, &advertised, store.directory(), known.is_some());

@@ -56,7 +56,9 @@ impl NodeBuilder {
         };
         #[cfg(feature = "control-socket")]
         let builder = Self {
-            common: weft_gossip::NodeBuilder::on(Arc::new(weft_daemon::DaemonHost)),
+            common: weft_gossip::NodeBuilder::on(Arc::new(weft_daemon::DaemonHost(
+                weft_gossip::extension::LIBRARY,
+            ))),
             start_extended: Some(weft_daemon::embedded::with_container_network(None)),
             ..builder
         };

@@ -37,9 +37,7 @@ pub trait Host: Send + Sync {
     -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
 
     /// Returns how remedies name the settings of the node.
-    fn front_end(&self) -> &'static FrontEnd {
-        FrontEnd::PROGRAM
-    }
+    fn front_end(&self) -> &'static FrontEnd;
 
     fn start_clock(&self) -> Clock {
         Clock::start()

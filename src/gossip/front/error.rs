@@ -226,23 +226,15 @@ pub(crate) fn of_unknown(error: Box<dyn StdError + Send + Sync>) -> Error {
 pub(crate) fn of_light(error: LightError) -> Error {
     let kind = match error {
         LightError::Agent(error) => return of_agent(error, of_unknown),
-        LightError::Bind(BindError::InUse { .. }) => ErrorKind::Conflict,
+        LightError::Bind(error @ BindError::InUse { .. }) => {
+            return Error::new(ErrorKind::Conflict, error.text_for(LIBRARY));
+        }
         LightError::NoAddress(_) => ErrorKind::TimedOut,
         LightError::Bind(BindError::Refused { .. })
         | LightError::Trust(_)
         | LightError::Panicked => ErrorKind::Other,
     };
-    let message = match &error {
-        LightError::Bind(error) => error.text_for(LIBRARY),
-        LightError::NoAddress(_)
-        | LightError::Agent(_)
-        | LightError::Trust(_)
-        | LightError::Panicked => error.to_string(),
-    };
-    Error {
-        message,
-        ..Error::wrap(kind, error)
-    }
+    Error::wrap(kind, error)
 }
 
 #[doc(hidden)]

@@ -80,6 +80,7 @@ pub mod extension {
         builder::{NodeSettings, unique_name},
         error::ConvertError,
         runtime::{Call, NodeRuntime, RunNode, StateSender},
+        system_host::LIBRARY,
         table::replicated,
     };
 }

@@ -12,7 +12,7 @@ use weft_protocol::front_end::FrontEnd;
 static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
 /// Remedies name the methods of the builder.
-pub(crate) const LIBRARY: &FrontEnd = &FrontEnd {
+pub const LIBRARY: &FrontEnd = &FrontEnd {
     join: "`join`",
     join_with_token: "`join`",
     listen: "`listen`",

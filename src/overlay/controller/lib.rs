@@ -151,27 +151,10 @@ impl Controller {
         let unused_keys = context.faults().register(UnusedKeys(store.clone()));
         let ignored = context.faults().register(IgnoredInputs::new(store.clone()));
         let unused_networks = UnusedNetworks::new(&cluster);
-        let services = Services::new(
-            parts,
-            context,
-            members,
-            &cluster.addresses,
-            endpoints,
-            &host_guard,
-            &dataplane,
-            attachments.feed_positions(),
-        );
+        let services = Services::new(&cluster, &host_guard, &dataplane);
         let policies = Policies::new(parts, context, &dataplane);
         let drivers = DriverReports::new(&cluster, &routes, &dataplane);
-        let bench = Benchmarks::new(
-            parts,
-            context,
-            members,
-            networks,
-            endpoints,
-            attachments,
-            tables,
-        );
+        let bench = Benchmarks::new(&cluster);
         let reporter = StatusReporter::new(&cluster, &engine);
         let diagnosis = Diagnostics::new(&DiagnosisInputs {
             parts,

@@ -16,7 +16,9 @@ use tokio::{
     time::sleep,
 };
 use weft_cluster::{
-    Cluster, Context, Networks, extension::HostPrefixes, networks::routes::PUBLISHED_MAX,
+    Cluster, Context, Networks,
+    extension::HostPrefixes,
+    networks::routes::{PUBLISHED_MAX, READ_EVERY},
 };
 use weft_core::{
     ipam::AddressSpace,
@@ -30,8 +32,6 @@ use weft_transport::{Stopped, clock::next_tick};
 
 use crate::sandboxes::host_guard::HostGuard;
 
-/// Interval at which the kernel's routes are read.
-const READ_EVERY: Duration = Duration::from_secs(10);
 /// Time for the kernel to add the route of a new address.
 const ROUTE_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of reported subnets that overlap a route.

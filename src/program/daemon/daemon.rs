@@ -135,15 +135,9 @@ async fn join_gossip(
         PathRules::stored(&namespaces(socket))
     });
     let store = start.store.clone();
-    let started = Box::pin(start.join_gossip(paths, socket)).await;
-    match &started {
-        Ok(_) => store
-            .directory()
-            .into_iter()
-            .for_each(engine_cleanup::cancel),
-        Err(error) => {
-            drivers::clear_if_removed(config, &store, error, listeners.docker.take()).await;
-        }
+    let started = Box::pin(start.join_gossip(paths, socket, engine_cleanup::cancel)).await;
+    if let Err(error) = &started {
+        drivers::clear_if_removed(config, &store, error, listeners.docker.take()).await;
     }
     started
 }

@@ -59,7 +59,8 @@ async fn projects_live_as_with_bridges() -> anyhow::Result<()> {
 )]
 pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
     let has_life = kind == RuntimeKind::DockerWithLife;
-    let seeds = match cluster_tests::seeds::chosen()? {
+    let chosen = cluster_tests::seeds::chosen()?;
+    let seeds = match chosen.clone() {
         Some(range) => range.collect(),
         None if has_life => LIFE_SEEDS.to_vec(),
         None if kind == RuntimeKind::Podman => PODMAN_SEEDS.to_vec(),

@@ -10,7 +10,10 @@ use cluster_tests::cluster::{
 };
 use nix::sys::signal::Signal;
 use tempfile::tempdir;
-use weft::node::{Change, ErrorKind, MemberState, Node, NodeBuilder};
+use weft::{
+    core::model::Prefix,
+    node::{Change, ErrorKind, MemberState, Node, NodeBuilder},
+};
 
 use super::{DEADLINE, joining, local, next};
 use crate::{WEFT, secret::OLD, tables::succeed};
@@ -216,6 +219,34 @@ async fn only_the_node_that_listens_on_loopback_has_a_problem() -> anyhow::Resul
     })
     .await?;
     assert_eq!(healthy.problems().await?, [""; 0]);
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn new_subnets_avoid_an_address_that_a_small_node_gets_later() -> anyhow::Result<()> {
+    let cluster = on_first_host(2).await?;
+    let small = member_of(&cluster, Node::builder().without_container_network()).await?;
+    let _node = start_in(&cluster, 1, small).await??;
+    let next_subnet = async || {
+        cluster[0].run_line("network create probe").await?.done()?;
+        let probe = cluster[0].client().network("probe").await?;
+        cluster[0].run_line("network rm probe").await?.done()?;
+        anyhow::Ok(probe.network.subnets[0].prefix.0)
+    };
+    // It has more subnets than this test can create.
+    let used = Prefix(format!("{}/10", next_subnet().await?.addr()).parse()?).0;
+
+    let host = cluster.underlay()?.host(1);
+    host.shell(&format!("ip address add {used} dev u0"))?;
+
+    until("new subnets avoid the prefix", async || {
+        let subnet = next_subnet().await?;
+        Ok(Observation::when(!used.contains(&subnet), || {
+            subnet.to_string()
+        }))
+    })
+    .await?;
     cluster.end().await
 }
 

@@ -1,5 +1,7 @@
 //! Each node publishes the prefixes that it routes, and automatically chosen subnets avoid them.
 
+use std::time::Duration;
+
 use weft_core::{
     allocator::AVOIDED_PREFIXES_MAX,
     ipam::AddressSpace,
@@ -12,6 +14,8 @@ use super::Networks;
 
 /// Maximum number of prefixes, and of addresses, that a node publishes. Private prefixes have priority.
 pub const PUBLISHED_MAX: usize = 1_024;
+/// Interval at which the prefixes of the host are read.
+pub const READ_EVERY: Duration = Duration::from_secs(10);
 
 /// The records that this node has published.
 #[derive(Default)]

@@ -439,6 +439,10 @@ mod tests {
     struct SilentNameServer;
 
     impl Host for SilentNameServer {
+        fn front_end(&self) -> &'static FrontEnd {
+            FrontEnd::PROGRAM
+        }
+
         fn lookup<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
             Box::pin(std::future::pending())
         }

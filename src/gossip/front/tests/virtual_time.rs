@@ -21,7 +21,10 @@ use weft_agent::{
     host::{Host, NodePort},
     threads::ProtocolThreads,
 };
-use weft_protocol::model::{NodeId, UnixMillis};
+use weft_protocol::{
+    front_end::FrontEnd,
+    model::{NodeId, UnixMillis},
+};
 use weft_transport::{
     BindError, DatagramSocket,
     clock::Clock,
@@ -177,6 +180,10 @@ fn refused(addr: SocketAddr) -> StreamError {
 }
 
 impl Host for VirtualHost {
+    fn front_end(&self) -> &'static FrontEnd {
+        crate::system_host::LIBRARY
+    }
+
     fn lookup<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
     }

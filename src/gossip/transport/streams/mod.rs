@@ -265,7 +265,7 @@ pub enum StreamError {
     },
     /// The node at this address belongs to another cluster or to none.
     #[error(
-        "{addr} belongs to another cluster, or its certificate authority has replaced the one that this node trusts: check the address; if it is right, start this node with --join HOST:PORT --token TOKEN"
+        "{addr} belongs to another cluster, or its certificate authority has replaced the one that this node trusts: check the address; if it is right, start this node with its `join` and a current token"
     )]
     ForeignCluster {
         /// The called address.

@@ -24,7 +24,7 @@ use std::{sync::Arc, time::Duration};
 use bincode::{Decode, Encode};
 use tokio::sync::{Mutex, Semaphore, watch};
 use weft_cluster::{
-    Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
+    Cluster, Context, ControllerError, Endpoints, MemberDirectory, NetworkAttachments,
     NetworkTables, Networks,
     calls::{ClusterClient, bench::BenchRequest},
 };
@@ -103,26 +103,19 @@ pub struct Benchmarks {
 }
 
 impl Benchmarks {
-    pub(super) fn new(
-        parts: &Dependencies,
-        context: &Context,
-        members: &MemberDirectory,
-        networks: &Networks,
-        endpoints: &Endpoints,
-        attachments: &NetworkAttachments,
-        tables: &NetworkTables,
-    ) -> Self {
+    pub(super) fn new(cluster: &Cluster) -> Self {
+        let Cluster { parts, context, .. } = cluster;
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
             dialer: parts.dialer.clone(),
             cluster: Arc::new(ClusterClient::new(parts, context)),
-            members: Arc::new(members.clone()),
-            networks: Arc::new(networks.clone()),
-            endpoints: Arc::new(endpoints.clone()),
-            attachments: Arc::new(attachments.clone()),
-            tables: Arc::new(tables.clone()),
+            members: Arc::new(cluster.members.clone()),
+            networks: Arc::new(cluster.networks.clone()),
+            endpoints: Arc::new(cluster.endpoints.clone()),
+            attachments: Arc::new(cluster.attachments.clone()),
+            tables: Arc::new(cluster.tables.clone()),
             leaderless: watch::Sender::default(),
             coordinating: Arc::new(Semaphore::new(1)),
             recorder: Arc::default(),

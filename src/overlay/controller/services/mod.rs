@@ -22,6 +22,14 @@ use std::{
 };
 
 use tokio::sync::watch;
+use weft_cluster::{
+    AddressLeases, Cluster, Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
+    calls::{ClusterClient, requests::EffectQuery},
+    context::{
+        OVERLAY, faults::FaultReporter, local_store::LocalStore, lookups::address_requests, propose,
+    },
+    ipam::NetworkIpam,
+};
 use weft_core::{
     allocator::{Action, AllocatorError, ServiceChange},
     model::{
@@ -41,24 +49,12 @@ use weft_rules::{
 };
 use weft_transport::Handle;
 
-use crate::dataplane::DataplaneSlot;
-
-use weft_cluster::{
-    AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
-    ServiceError,
-    calls::{ClusterClient, requests::EffectQuery},
-    context::{
-        OVERLAY, faults::FaultReporter, local_store::LocalStore, lookups::address_requests, propose,
-    },
-    ipam::NetworkIpam,
-};
-
 use self::{
     balancers::{Balancers, reply_routes::RoutedSandboxes},
     define::change_of,
     hosts::Hosts,
 };
-use crate::sandboxes::host_guard::HostGuard;
+use crate::{dataplane::DataplaneSlot, sandboxes::host_guard::HostGuard};
 
 pub use self::labelled::BEFORE_LABEL_ERROR;
 pub use self::published::port_users;
@@ -137,20 +133,18 @@ impl KernelAccess {
 }
 
 impl Services {
-    pub(super) fn new(
-        parts: &Dependencies,
-        context: &Context,
-        members: &MemberDirectory,
-        addresses: &AddressLeases,
-        endpoints: &Endpoints,
-        guard: &HostGuard,
-        dataplane: &DataplaneSlot,
-        routes: watch::Receiver<InstalledRoutes>,
-    ) -> Self {
+    pub(super) fn new(cluster: &Cluster, guard: &HostGuard, dataplane: &DataplaneSlot) -> Self {
+        let Cluster {
+            parts,
+            context,
+            members,
+            endpoints,
+            ..
+        } = cluster;
         let store = LocalStore::new(&parts.store);
         let kernel = KernelAccess {
             handle: parts.handle.in_scope(EntryScope::WithStale),
-            routes,
+            routes: cluster.attachments.feed_positions(),
             dataplane: dataplane.clone(),
             dns_ttl: Arc::default(),
         };
@@ -166,7 +160,7 @@ impl Services {
             raft: parts.raft.clone(),
             cluster: Arc::new(ClusterClient::new(parts, context)),
             members: Arc::new(members.clone()),
-            addresses: Arc::new(addresses.clone()),
+            addresses: Arc::new(cluster.addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
             balancers,
             hosts: Arc::new(hosts),

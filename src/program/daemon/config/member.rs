@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weft_agent::address::{AddressSettings, OwnAddress};
 use weft_cluster::Lifetimes;
-use weft_core::netdb::GossipSettings;
+use weft_core::{front_end::FrontEnd, netdb::GossipSettings};
 use weft_lifecycle::MemberSettings;
 
 use super::{Advertise, Config, DataplaneMode, Seed};
@@ -25,7 +25,7 @@ impl Config {
             address: AddressSettings {
                 advertise: fixed.or_else(|| self.advertise_name.clone().map(OwnAddress::Name)),
                 seeds: self.join.iter().map(Seed::host_port).collect(),
-                host: Arc::new(DaemonHost),
+                host: Arc::new(DaemonHost(FrontEnd::PROGRAM)),
             },
             data_dir: self.data_dir.clone(),
             replace: self.replace,

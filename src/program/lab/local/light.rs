@@ -10,6 +10,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use weft_agent::Defects;
 use weft_api::http::{self, UnixServer};
+use weft_core::front_end::FrontEnd;
 use weft_daemon::{clock_step, host::DaemonHost};
 use weft_dataplane::defects;
 use weft_gossip::NodeBuilder;
@@ -50,7 +51,7 @@ async fn serve_node() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut tasks = JoinSet::new();
     tasks.spawn(clock_step::follow(clock_step::file(Path::new(socket))));
-    let builder = NodeBuilder::on(Arc::new(DaemonHost))
+    let builder = NodeBuilder::on(Arc::new(DaemonHost(FrontEnd::PROGRAM)))
         .defects(Defects(defects::is_active))
         .secret(env::var("WEFT_SECRET").context("WEFT_SECRET")?)
         .name(name)
