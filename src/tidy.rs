@@ -17,7 +17,7 @@ const CORE_MODULES: &str =
     "keys phrases model hosts ipam prevote overlay tables diagnosis policy allocator";
 const RULES_MODULES: &str = "overlay services policy diagnosis";
 /// The same for `cluster`.
-const CLUSTER_MODULES: &str = "error view context calls changes plugin_checks members trust ipam addresses extension feature networks \
+const CLUSTER_MODULES: &str = "error view context calls members changes trust ipam plugin_checks addresses extension feature networks \
     endpoints tables attachments restores allocator_start health without_containers decode cluster leave stream_handlers run";
 /// The same for the controller. Only the modules after `Controller` use that type.
 const CONTROLLER_MODULES: &str = "dataplane reconciler sandboxes engines routes services policy drivers bench status diagnosis \

@@ -68,7 +68,7 @@ pub struct EmbeddedStart<'a> {
 
 /// The member as an extension of the light node.
 pub struct EmbeddedMember {
-    pub cluster: Cluster,
+    pub cluster: Arc<Cluster>,
     reports: Option<Box<dyn NodeExtension>>,
 }
 
@@ -142,12 +142,14 @@ impl EmbeddedStart<'_> {
         let mut node = start.join_gossip(PathPlan::default(), None, |_| {}).await?;
         let overlay = OverlayWithoutKernel::new(node.advertised.address.ip());
         let registry = embedding.registry(Arc::new(overlay))?;
-        let cluster =
-            Cluster::without_containers(node.dependencies(registry, &[NO_CONTAINERS_CAPABILITY]));
+        let parts = node.dependencies(registry, &[NO_CONTAINERS_CAPABILITY]);
+        let cluster = Arc::new(Cluster::without_containers(parts));
         node.prepare(&cluster).await?;
         let _no_tunnels = node.serve_streams(&cluster);
         Ok((
-            node.run(&cluster, |log, stop| cluster.clone().run(log, stop)),
+            node.run(&cluster, |log, stop| {
+                Cluster::clone(&cluster).run(log, stop)
+            }),
             None,
         ))
     }

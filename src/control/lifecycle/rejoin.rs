@@ -3,7 +3,7 @@
 //! Members reject that certificate, so the node cannot renew it. It joins again with its token, as it does at a start, and keeps its
 //! id and its key.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::time::sleep;
@@ -24,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
 pub(crate) async fn when_expired(
-    cluster: Cluster,
+    cluster: Arc<Cluster>,
     store: Store,
     settings: MemberSettings,
     advertised: SocketAddr,

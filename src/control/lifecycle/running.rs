@@ -77,7 +77,7 @@ pub trait StopSteps: Send + Sync {
 /// A member that has started.
 #[doc(hidden)]
 pub struct RunningMember {
-    pub cluster: Cluster,
+    pub cluster: Arc<Cluster>,
     pub advertised: Advertised,
     pub tasks: MemberTasks,
     pub stop_steps: Option<Box<dyn StopSteps>>,
@@ -96,7 +96,7 @@ impl StartingMember {
     /// Starts the search for members and the other background tasks. `run` is [`Cluster::run`], or calls it.
     pub fn run<F>(
         self,
-        cluster: &Cluster,
+        cluster: &Arc<Cluster>,
         run: impl FnOnce(mpsc::Receiver<ClusterLogUpdate>, CancellationToken) -> F,
     ) -> RunningMember
     where
@@ -252,7 +252,7 @@ impl RunningMember {
         };
         let left = self.cluster.leave_with_guard((), true).await;
         left.map_err(anyhow::Error::from)?;
-        self.stop(ExitReason::Left).await?;
+        Box::pin(self.stop(ExitReason::Left)).await?;
         Err(failure.into())
     }
 

@@ -300,10 +300,10 @@ impl StartingMember {
     /// Answers the requests of other members from now on. The result does the same on a further socket.
     pub fn serve_streams(
         &mut self,
-        cluster: &Cluster,
+        cluster: &Arc<Cluster>,
     ) -> impl FnOnce(std::net::TcpListener) -> io::Result<()> + use<> {
         let handler = Arc::new(CallDispatcher {
-            handler: Arc::new(cluster.clone()),
+            handler: cluster.clone(),
             main: tokio::runtime::Handle::current(),
         });
         let (tls, stop) = (self.dialer.tls().clone(), self.tasks.stop_loop.clone());

@@ -1,6 +1,6 @@
 //! Calls into the member that extends the light node, and their errors.
 
-use std::{any::Any, error::Error as StdError};
+use std::{any::Any, error::Error as StdError, sync::Arc};
 
 use weft_agent::AgentError;
 use weft_cluster::{Cluster, Code, ControllerError, Exit, Failure};
@@ -30,7 +30,7 @@ pub(crate) type CallError = Box<dyn StdError + Send + Sync>;
 /// Runs one operation in the member.
 pub(crate) fn call<T, F>(
     runtime: &NodeRuntime,
-    work: impl FnOnce(Cluster) -> F + Send + 'static,
+    work: impl FnOnce(Arc<Cluster>) -> F + Send + 'static,
 ) -> Call<T>
 where
     T: Send + 'static,

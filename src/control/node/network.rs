@@ -247,7 +247,10 @@ impl Network {
     }
 
     /// Runs an operation with the name of this network.
-    fn call<T, F>(&self, work: impl FnOnce(Cluster, NetworkName) -> F + Send + 'static) -> Call<T>
+    fn call<T, F>(
+        &self,
+        work: impl FnOnce(Arc<Cluster>, NetworkName) -> F + Send + 'static,
+    ) -> Call<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, CallError>> + Send + 'static,
@@ -258,7 +261,7 @@ impl Network {
 }
 
 async fn create_and_join(
-    cluster: Cluster,
+    cluster: Arc<Cluster>,
     network: NetworkName,
     name: Name,
 ) -> Result<EndpointView, ControllerError> {
