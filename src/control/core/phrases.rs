@@ -2,7 +2,10 @@
 //!
 //! The writer and the reader use the same constant. Nodes of earlier releases write and read them too, so they must not change.
 
-/// In the refusal of an address or a port, before its user.
+/// In the refusal of an address, before its user.
+pub const ADDRESS_IN_USE: &str = " is in use by ";
+
+/// In the refusal of a port, before its present or former user.
 pub const IN_USE_BY: &str = " in use by ";
 
 /// In the refusal of a service, before the features that the kernel lacks.
@@ -27,6 +30,7 @@ mod tests {
     fn phrases_are_those_of_release_0_5_0() {
         assert_eq!(
             [
+                ADDRESS_IN_USE,
                 IN_USE_BY,
                 NEEDS_KERNEL,
                 OF_NETWORK,
@@ -35,7 +39,7 @@ mod tests {
                 MALFORMED
             ]
             .join("|"),
-            " in use by |this needs a kernel| of network |option |an allocator returned other options than the network has|malformed: "
+            " is in use by | in use by |this needs a kernel| of network |option |an allocator returned other options than the network has|malformed: "
         );
     }
 }

@@ -64,9 +64,7 @@ impl BindError {
             Self::Refused { .. } => self.to_string(),
         }
     }
-}
 
-impl BindError {
     fn new(addr: SocketAddr, protocol: &'static str, source: io::Error) -> Self {
         if source.kind() == io::ErrorKind::AddrInUse {
             Self::InUse { addr, protocol }

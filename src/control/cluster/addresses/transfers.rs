@@ -16,7 +16,7 @@ use weft_core::{
     },
     ipam::AddressBlock,
     model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
-    phrases::IN_USE_BY,
+    phrases::ADDRESS_IN_USE,
     tables::BLOCKS,
     wire::codec,
 };
@@ -137,7 +137,7 @@ impl AddressLeases {
                 let by = self.endpoint_with(network.id, address).await?;
                 let by = by.unwrap_or_else(|| "another endpoint".to_owned());
                 return Err(ControllerError::Named {
-                    text: format!("address {address} is{IN_USE_BY}{by}; choose another address"),
+                    text: format!("address {address}{ADDRESS_IN_USE}{by}; choose another address"),
                     error: Box::new(ControllerError::AddressInUse { address }),
                 });
             }

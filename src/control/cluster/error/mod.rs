@@ -9,7 +9,7 @@ mod service;
 
 use std::net::IpAddr;
 
-use weft_core::phrases::IN_USE_BY;
+use weft_core::phrases::ADDRESS_IN_USE;
 
 pub use self::{
     codes::refusal_code,
@@ -92,7 +92,7 @@ pub enum ControllerError {
     },
     /// The address is in use. Choose another one, or none.
     #[error(
-        "address {address} is{IN_USE_BY}another endpoint; choose another address; `weft endpoint ls` shows those in use"
+        "address {address}{ADDRESS_IN_USE}another endpoint; choose another address; `weft endpoint ls` shows those in use"
     )]
     AddressInUse {
         /// The address.

@@ -17,7 +17,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_controller::{Controller, Faults};
-use weft_core::{model::printable, phrases::IN_USE_BY};
+use weft_core::{model::printable, phrases::ADDRESS_IN_USE};
 use weft_plugin::{CallError, Client};
 use weft_transport::{Backoff, clock::wall};
 
@@ -172,7 +172,7 @@ impl FailedStarts {
                     Ok(_) => {}
                     // As on a bridge. It must not take the address when its successor on another host restarts.
                     Err(error)
-                        if error.to_string().contains(IN_USE_BY)
+                        if error.to_string().contains(ADDRESS_IN_USE)
                             && *signals.is_released.borrow() =>
                     {
                         self.add_conflict(&id, &container, signals);
@@ -283,7 +283,8 @@ impl FailedStarts {
             return Ok(false);
         }
         let failed_at = files.written_at(&listed.id).await;
-        if has_error(container, IN_USE_BY) && failed_at.is_some_and(|at| at < signals.created) {
+        if has_error(container, ADDRESS_IN_USE) && failed_at.is_some_and(|at| at < signals.created)
+        {
             self.add_conflict(&listed.id, container, signals);
             return Ok(false);
         }
