@@ -98,7 +98,7 @@ pub struct BenchJob {
     pub endpoints: Vec<EndpointId>,
 }
 
-/// Request of the coordinator to a node. The answer is a [`BenchReply`](crate::bench::BenchReply). Each can be repeated.
+/// Request of the coordinator to a node. The answer is a `BenchReply` of the controller. Each can be repeated.
 #[derive(Clone, Encode, Decode)]
 pub enum BenchRequest {
     /// Starts to record, once at least `attached` nodes are attached to the network.

@@ -29,7 +29,7 @@ pub enum MemberRequest {
     /// Asks the member to trust this version of the authorities and to renew its certificate. The answer is its
     /// [state](weft_core::wire::ca_rotation::MemberTrust) afterwards.
     Trust(u64),
-    /// Asks the leader to replace the authority. The answer is a [`CaRotationReply`](crate::trust::authority::CaRotationReply).
+    /// Asks the leader to replace the authority. The answer is a `CaRotationReply`.
     RotateCa {
         /// Whether to continue without members that do not answer.
         skips_unreachable: bool,
@@ -38,7 +38,7 @@ pub enum MemberRequest {
     TransferAddress(AddressQuery),
     /// Asks whether options of a network are in effect on the member. The answer is an [`EffectAnswer`].
     NetworkOptions(OptionsQuery),
-    /// A step of a benchmark. The answer is a [`BenchReply`](crate::bench::BenchReply).
+    /// A step of a benchmark. The answer is a `BenchReply` of the controller.
     Bench(BenchRequest),
     /// Asks the leader to compare its state with what this node has received. The answer is a [`VoterReply`] with a
     /// [`StateComparison`](weft_core::allocator::StateComparison).
