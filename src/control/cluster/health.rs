@@ -176,6 +176,7 @@ impl NodeHealth {
             findings,
             skipped: Vec::new(),
         };
+        diagnosis.skip_dataplane("the node has no data plane");
         diagnosis.keep_causes();
         Ok(diagnosis)
     }

@@ -17,6 +17,7 @@ use weft_transport::{Handle, Stopped};
 
 use crate::{
     Context, ControllerError, Dependencies,
+    context::local_store::LocalStore,
     context::{faults::FaultReporter, setup_state::SetupState},
     ipam::NetworkIpam,
 };
@@ -77,6 +78,7 @@ pub struct PluginChecks {
     context: Context,
     handle: Handle,
     registry: Arc<Registry>,
+    store: LocalStore,
     /// The plugins in use, each with the reason if it does not work.
     plugin_faults: watch::Sender<BTreeMap<Name, Option<String>>>,
     plugin_reporter: Arc<FaultReporter>,
@@ -88,6 +90,7 @@ impl PluginChecks {
             context: context.clone(),
             handle: parts.handle.clone(),
             registry: parts.registry.clone(),
+            store: LocalStore::new(&parts.store),
             plugin_faults: watch::Sender::default(),
             plugin_reporter: context.faults().reporter(),
         }
@@ -166,6 +169,9 @@ impl PluginChecks {
             if let Some(fault) = fault {
                 found.push(fault.describe(plugin, &networks[0].name));
             }
+            if matches!(fault, Some(PluginFault::NotInstalled(_))) {
+                found.extend(self.find_unserved_endpoints(plugin, networks).await?);
+            }
         }
         let reasons = faults
             .into_iter()
@@ -174,6 +180,32 @@ impl PluginChecks {
             .send_replace(users.into_keys().zip(reasons).collect());
         self.plugin_reporter.report(found);
         Ok(())
+    }
+
+    /// Returns the problem of a program that has endpoints of a driver which it has not registered. A daemon may still get the plugin.
+    async fn find_unserved_endpoints(
+        &self,
+        driver: &Name,
+        networks: &[&NetworkRecord],
+    ) -> Result<Option<NodeFault>, ControllerError> {
+        let is_program = !self.context.agent().front_end().is_daemon;
+        for network in networks
+            .iter()
+            .filter(|it| is_program && it.driver == *driver)
+        {
+            if !self.store.own_endpoints(network.id).await?.is_empty() {
+                let name = &network.name;
+                let message =
+                    format!("the endpoints of this node in network {name} have no driver");
+                let fault =
+                    FaultCode::PluginMissing.problem(FaultSubject::Network(network.id), message);
+                return Ok(Some(fault.with_remedy(
+                    ": ",
+                    format!("register {driver} with `driver`, or remove them"),
+                )));
+            }
+        }
+        Ok(None)
     }
 
     async fn fault(&self, plugin: &Name, networks: &[&NetworkRecord]) -> Option<PluginFault> {

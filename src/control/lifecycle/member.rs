@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use weft_agent::{address::OwnAddress, search};
 use weft_cluster::{Code, Failure, refusal_code};
 use weft_core::{
-    front_end::FrontEnd,
     membership::MemberUpdate,
     model::NodeId,
     wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
@@ -253,9 +252,13 @@ fn token_to_join_again(
 }
 
 fn foreign_token(settings: &MemberSettings, identity: &NodeIdentity) -> DaemonError {
-    let FrontEnd { join, data_dir, .. } = settings.front_end();
+    let remedy = if settings.front_end().is_daemon {
+        "remove the settings `token` and `join`, or pass --join and the token that `weft token` shows on a member. To join the other one, start without them and run `weft leave` first, or choose another --data-dir"
+    } else {
+        "remove `join`, or give it the current token of a member. To join the other one, start without it and call `leave` first, or choose another `data_dir`"
+    };
     let message = format!(
-        "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA. To stay in this cluster, remove the settings `token` and `join`, or pass {join} and the token that `weft token` shows on a member. To join the other one, start without them and run `weft leave` first, or choose another {data_dir}",
+        "{} belongs to cluster {}, but the token belongs to another cluster or to a previous CA. To stay in this cluster, {remedy}",
         settings.data_dir.display(),
         identity.cluster
     );
@@ -299,12 +302,7 @@ async fn token(
 }
 
 fn joining(settings: &MemberSettings) -> String {
-    let seeds: Vec<String> = settings
-        .address
-        .seeds
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let seeds = Vec::from_iter(settings.address.seeds.iter().map(ToString::to_string));
     format!("joining through {}", seeds.join(", "))
 }
 
@@ -369,6 +367,11 @@ async fn join_seeds(
     let mut rng = clock::entropy();
     let started = Instant::now();
     let name_free_within = NAME_FREE_WITHIN.max(settings.membership.suspect_for * 4);
+    // A replica starts directly after the end of its predecessor.
+    let may_pass = |refusal: &JoinRefusal| {
+        matches!(refusal, JoinRefusal::NotDown { .. })
+            || (matches!(refusal, JoinRefusal::NameTaken { .. }) && newcomer.node.is_ephemeral())
+    };
     loop {
         let seeds = resolve(settings, &log).await;
         let joined = join::join_logged(&seeds, (newcomer, token), LOG_EVERY, &mut rng, &log);
@@ -382,15 +385,10 @@ async fn join_seeds(
                     tracing::warn!(%error, "join failed, retrying");
                 }
             }
-            Err(JoinError::Refused(JoinRefusal::NameTaken { .. }))
-                if newcomer.node.is_ephemeral() && started.elapsed() < name_free_within =>
+            Err(JoinError::Refused(refusal))
+                if may_pass(&refusal) && started.elapsed() < name_free_within =>
             {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-            // A replica starts directly after the end of its predecessor.
-            Err(JoinError::Refused(JoinRefusal::NotDown { .. }))
-                if started.elapsed() < name_free_within =>
-            {
+                log.set_last(refusal.text_for(settings.front_end()));
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
             // The cause that the member names would not help a node that has no tunnels itself.

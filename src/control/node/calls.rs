@@ -4,6 +4,7 @@ use std::{any::Any, error::Error as StdError, sync::Arc};
 
 use weft_agent::AgentError;
 use weft_cluster::{Cluster, Code, ControllerError, Exit, Failure};
+use weft_driver::RegistryError;
 use weft_gossip::{
     Error, ErrorKind,
     extension::{Call, NodeRuntime},
@@ -62,7 +63,31 @@ fn of_controller(error: ControllerError) -> Error {
         return Error::wrap(ErrorKind::NoAllocator, error);
     }
     let Failure { code, owner, .. } = Failure::of(&error);
-    Error::wrap(kind_of(code), error).with_owner(owner)
+    match text_with_methods(&error) {
+        Some(text) => Error::new(kind_of(code), text),
+        None => Error::wrap(kind_of(code), error).with_owner(owner),
+    }
+}
+
+/// Returns the text of an error whose own remedy is a command or a plugin, which a program may not have.
+fn text_with_methods(error: &ControllerError) -> Option<String> {
+    Some(
+        if let ControllerError::NetworkInUse { network, by } = error {
+            let by = by.join(", ");
+            format!(
+                "network {network} is in use by {by}; remove these endpoints first, each on its node with `Network::leave`"
+            )
+        } else if let ControllerError::NoSuchEndpoint { network, endpoint } = error {
+            format!("network {network} has no endpoint {endpoint}")
+        } else if let ControllerError::Registry(RegistryError::NotFound(name)) = error {
+            format!("there is no driver {name}: register it with `driver` or `ipam_driver`")
+        } else if let ControllerError::NoLeader = error {
+            "the cluster has no leader at the moment: try again, or start the missing voters"
+                .to_owned()
+        } else {
+            return None;
+        },
+    )
 }
 
 fn of_failure(failure: Failure) -> Error {

@@ -15,7 +15,8 @@
 //! ```
 //!
 //! Tables, entries, members, watches and errors are the types of [`weft_gossip`], which also has their guarantees. A [`Node`] has all
-//! methods of the light one, and dereferences to it. This package contains most of the daemon, and needs Linux.
+//! methods of the light one, and dereferences to it. This package needs Linux. Its default feature `control-socket`
+//! contains most of the daemon.
 //!
 //! The page `docs/guides/library.md` in the repository has the limits.
 #![warn(clippy::missing_errors_doc)]

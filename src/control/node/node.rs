@@ -135,7 +135,7 @@ impl Node {
     /// # Errors
     ///
     /// [`NoAllocator`](crate::ErrorKind::NoAllocator) in a cluster with a secret, and [`Unavailable`](crate::ErrorKind::Unavailable)
-    /// without a leader.
+    /// if this node must ask a leader, and there is none.
     pub async fn token(&self) -> Result<String, Error> {
         self.request_token().await
     }
@@ -248,11 +248,8 @@ impl Node {
 
     fn request_leave(&self, force: bool) -> Call<()> {
         call(self.0.runtime(), async move |cluster| {
-            Ok(cluster
-                .request_leave(force)
-                .await
-                .map(drop)
-                .map_err(Failure::from)?)
+            cluster.request_leave(force).await.map_err(Failure::from)?;
+            Ok(())
         })
     }
 

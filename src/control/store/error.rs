@@ -83,8 +83,13 @@ impl StoreError {
     pub fn text_for(&self, front: &FrontEnd) -> String {
         match self {
             Self::InUse { path } => format!(
-                "{} is in use: another weft daemon runs on this data directory; stop it, or choose another {data_dir}",
+                "{} is in use: another {user} runs on this data directory; stop it, or choose another {data_dir}",
                 path.display(),
+                user = if front.is_daemon {
+                    "weft daemon"
+                } else {
+                    "node"
+                },
                 data_dir = front.data_dir
             ),
             Self::Foreign { path } => format!(

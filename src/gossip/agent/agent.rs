@@ -59,10 +59,11 @@ pub struct Agent {
 impl Agent {
     /// The event loop and the dialer must belong to the same node.
     pub fn new(name: Name, handle: Handle, dialer: Dialer, clock: Clock, defects: Defects) -> Self {
+        let front_end = Arc::default();
         Self {
             node: dialer.tls().node(),
             operations: Operations::default(),
-            readiness: Arc::new(TableReadiness::new(handle.clone())),
+            readiness: Arc::new(TableReadiness::new(handle.clone(), Arc::clone(&front_end))),
             reporters: FaultReporters::default(),
             removed_nodes: RemovedNodes::new(handle.clone()),
             entry_locks: Arc::default(),
@@ -74,7 +75,7 @@ impl Agent {
             dialer,
             clock,
             defects,
-            front_end: Arc::default(),
+            front_end,
         }
     }
 

@@ -1,6 +1,9 @@
 //! Lets requests wait until this node has the entries of a network, so that it never denies one that it has not received yet.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -21,14 +24,16 @@ pub struct TableReadiness {
     started: Instant,
     /// Cancelled when the stored entries are in the database.
     restored: CancellationToken,
+    front_end: Arc<OnceLock<&'static FrontEnd>>,
 }
 
 impl TableReadiness {
-    pub(crate) fn new(handle: Handle) -> Self {
+    pub(crate) fn new(handle: Handle, front_end: Arc<OnceLock<&'static FrontEnd>>) -> Self {
         Self {
             handle,
             started: Instant::now(),
             restored: CancellationToken::new(),
+            front_end,
         }
     }
 
@@ -61,16 +66,11 @@ impl TableReadiness {
     }
 
     /// Waits until this node has synced a network, and fails after the time limit.
-    pub(crate) async fn require(
-        &self,
-        network: NetworkId,
-        name: &str,
-        front: &FrontEnd,
-    ) -> Result<(), AgentError> {
+    pub(crate) async fn require(&self, network: NetworkId, name: &str) -> Result<(), AgentError> {
         if self.wait(network, Instant::now() + WAIT_MAX).await? {
             return Ok(());
         }
-        Err(not_synced(network, &format!("network {name}"), front))
+        Err(self.not_synced(network, &format!("network {name}")))
     }
 
     /// Waits until this node has attached to a network and has published its own entries, and fails after the time limit.
@@ -78,12 +78,11 @@ impl TableReadiness {
         &self,
         network: NetworkId,
         name: &str,
-        front: &FrontEnd,
     ) -> Result<(), AgentError> {
         if self.restored.is_cancelled() && self.handle.synced().borrow().contains_key(&network) {
             return Ok(self.wait_during_start(network).await?);
         }
-        self.require(network, name, front).await
+        self.require(network, name).await
     }
 
     /// For requests that also work without the entries of other nodes: waits for them only in the first seconds after the start.
@@ -117,15 +116,16 @@ impl TableReadiness {
         let fault = FaultCode::NotSynced.problem(FaultSubject::ThisNode, message);
         Ok(Some(fault.with_remedy(": ", remedy)))
     }
-}
 
-/// Returns the error of a request that has waited in vain.
-pub fn not_synced(network: NetworkId, subject: &str, front: &FrontEnd) -> AgentError {
-    let hint = front.for_daemon("; `weft doctor` checks the connections to other nodes");
-    AgentError::Named {
-        text: format!(
-            "this node has not synced {subject} yet: try again, or use another node{hint}"
-        ),
-        error: Box::new(AgentError::NotAttached(network)),
+    /// Returns the error of a request that has waited in vain.
+    pub fn not_synced(&self, network: NetworkId, subject: &str) -> AgentError {
+        let front = self.front_end.get().unwrap_or(&FrontEnd::PROGRAM);
+        let hint = front.for_daemon("; `weft doctor` checks the connections to other nodes");
+        AgentError::Named {
+            text: format!(
+                "this node has not synced {subject} yet: try again, or use another node{hint}"
+            ),
+            error: Box::new(AgentError::NotAttached(network)),
+        }
     }
 }

@@ -21,6 +21,7 @@ pub const LIBRARY: &FrontEnd = &FrontEnd {
     replace: "`replace`",
     data_dir: "`data_dir`",
     socket: "`control_socket`",
+    start_allocator: "call `start_allocator`",
     force_allocator: "`force_start_allocator`",
     is_daemon: false,
 };

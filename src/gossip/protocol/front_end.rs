@@ -21,6 +21,8 @@ pub struct FrontEnd {
     pub data_dir: &'static str,
     /// The setting of the control socket.
     pub socket: &'static str,
+    /// The way to start the allocator.
+    pub start_allocator: &'static str,
     /// The way to start the allocator although members do not answer.
     pub force_allocator: &'static str,
     /// Whether the node is a daemon, so that it may have tunnels and its user has the commands of `weft`.
@@ -38,6 +40,7 @@ impl FrontEnd {
         replace: "--replace",
         data_dir: "--data-dir",
         socket: "--socket",
+        start_allocator: "run `weft cluster start-allocator`",
         force_allocator: "--force",
         is_daemon: true,
     };

@@ -125,18 +125,7 @@ impl Controller {
     /// Creates a controller. [`Self::run`] must run concurrently.
     pub fn new(parts: Dependencies) -> Self {
         let cluster = Arc::new(Cluster::new(parts));
-        let Cluster {
-            parts,
-            context,
-            store,
-            members,
-            trust,
-            networks,
-            endpoints,
-            tables,
-            attachments,
-            ..
-        } = &*cluster;
+        let (context, store) = (&cluster.context, &cluster.store);
         let dataplane = DataplaneSlot::default();
         let sandbox_dns = SandboxDns::default();
         let host_guard = HostGuard::default();
@@ -146,32 +135,26 @@ impl Controller {
         let podman = PodmanEndpoints::new(&cluster);
         let separate_volumes = context.faults().register(SeparateVolumes {
             context: context.clone(),
-            handle: parts.handle.clone(),
+            handle: cluster.parts.handle.clone(),
         });
         let unused_keys = context.faults().register(UnusedKeys(store.clone()));
         let ignored = context.faults().register(IgnoredInputs::new(store.clone()));
         let unused_networks = UnusedNetworks::new(&cluster);
         let services = Services::new(&cluster, &host_guard, &dataplane);
-        let policies = Policies::new(parts, context, &dataplane);
+        let policies = Policies::new(&cluster, &dataplane);
         let drivers = DriverReports::new(&cluster, &routes, &dataplane);
         let bench = Benchmarks::new(&cluster);
         let reporter = StatusReporter::new(&cluster, &engine);
         let diagnosis = Diagnostics::new(&DiagnosisInputs {
-            parts,
+            cluster: &cluster,
+            parts: &cluster.parts,
             context,
-            members,
-            networks,
-            publisher: &cluster.publisher,
             engine: &engine,
             services: &services,
             policies: &policies,
-            features: &cluster.features,
             drivers: &drivers,
             sandbox_dns: &sandbox_dns,
             reporter: &reporter,
-            health: &cluster.health,
-            plugins: &cluster.plugins,
-            changes: &cluster.changes,
             routes: &routes,
             unused_networks: &unused_networks,
             dataplane: &dataplane,
@@ -194,13 +177,13 @@ impl Controller {
         cluster.features.register(extension.clone(), &features);
         Self {
             context: context.clone(),
-            members: members.clone(),
+            members: cluster.members.clone(),
             reachability: cluster.reachability.clone(),
-            trust: trust.clone(),
-            networks: networks.clone(),
-            endpoints: endpoints.clone(),
-            tables: tables.clone(),
-            attachments: attachments.clone(),
+            trust: cluster.trust.clone(),
+            networks: cluster.networks.clone(),
+            endpoints: cluster.endpoints.clone(),
+            tables: cluster.tables.clone(),
+            attachments: cluster.attachments.clone(),
             cluster,
             routes,
             sandbox_dns,

@@ -47,15 +47,8 @@ pub(super) async fn open(
         let overlay = Arc::new(overlay_in_memory(node.advertised.address, Vec::new()));
         return Ok((overlay.clone(), embedding.registry(overlay)?));
     }
-    let overlay = Arc::new(
-        overlay(
-            config,
-            &node.store,
-            node.member.identity.node,
-            &node.advertised,
-        )
-        .await?,
-    );
+    let id = node.member.identity.node;
+    let overlay = Arc::new(overlay(config, &node.store, id, &node.advertised).await?);
     let plugins = plugins(
         &HostDefaults::here(),
         config.plugin_dir.as_deref(),

@@ -63,6 +63,8 @@ async fn lead_daemons(builder: fn() -> NodeBuilder) -> anyhow::Result<()> {
         Some(3),
         "{status}"
     );
+    let text = until_succeeds(&cluster, "status --all").await?;
+    ensure!(text.contains("not checked: kernel on embedded"), "{text}");
     let own = leader.network("own").await?;
     own.join("worker").await?;
     let listed = until_succeeds(&cluster, "endpoint inspect own worker").await?;

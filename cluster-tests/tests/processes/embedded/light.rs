@@ -56,6 +56,13 @@ async fn light_node_is_an_ordinary_member_that_other_networks_skip() -> anyhow::
         })
         .await?;
     }
+    let status = cluster[0]
+        .run_line("status --all")
+        .await?
+        .done()?
+        .to_owned();
+    let is_skipped = |line: &str| line.contains("not checked: kernel") && line.contains("late");
+    assert!(status.lines().any(is_skipped), "{status}");
     let members = cluster[0].run_line("members").await?.done()?.to_owned();
     members
         .lines()

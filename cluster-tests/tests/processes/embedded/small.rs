@@ -1,6 +1,13 @@
 //! Nodes as a build of `weft-node` without the feature `control-socket` starts them.
 
-use weft::node::{ErrorKind, NetworkOptions, NodeBuilder};
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context;
+use cluster_tests::cluster::{Observation, until};
+use weft::{
+    driver::Null,
+    node::{ErrorKind, NetworkOptions, NodeBuilder},
+};
 
 use super::{DEADLINE, local};
 
@@ -40,6 +47,57 @@ async fn small_node_refuses_an_option_that_it_cannot_check() -> anyhow::Result<(
     assert!(refused.to_string().contains("weft.policy"), "{refused}");
     assert!(node.networks().await?.iter().all(|it| it.name() != "app"));
     Ok(())
+}
+
+#[tokio::test]
+async fn remedies_name_methods_and_causes() -> anyhow::Result<()> {
+    let node = small().name("first").start().await?;
+    let app = node.network("app").await?;
+    app.join("web").await?;
+    let without_allocator = small().secret(crate::secret::OLD).start().await?;
+    let unknown = NetworkOptions::default().driver("none");
+    let namesake = small()
+        .name("first")
+        .join(node.address(), node.token().await?);
+    let namesake = namesake.join_timeout(Duration::from_secs(5));
+
+    for (error, expected) in [
+        (app.remove().await.err(), "`Network::leave`"),
+        (app.leave("db").await.err(), "no endpoint db"),
+        (node.network_with("new", unknown).await.err(), "`driver`"),
+        (
+            without_allocator.network("app").await.err(),
+            "`start_allocator`",
+        ),
+        (namesake.start().await.err(), "already named first"),
+    ] {
+        let text = error.context(expected)?.to_string();
+        assert!(
+            text.contains(expected) && !text.contains("`weft "),
+            "{text}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn endpoint_without_its_driver_is_a_problem() -> anyhow::Result<()> {
+    let data = tempfile::tempdir()?;
+    let stored = || small().data_dir(data.path());
+    let node = stored().driver("own", Arc::new(Null)).start().await?;
+    let options = NetworkOptions::default().driver("own");
+    node.network_with("app", options).await?.join("web").await?;
+    node.stop().await?;
+
+    let node = stored().start().await?;
+
+    until("the driver is missed", async || {
+        let problems = node.problems().await?.concat();
+        Ok(Observation::when(problems.contains("register own"), || {
+            problems.clone()
+        }))
+    })
+    .await
 }
 
 fn small() -> NodeBuilder {

@@ -20,8 +20,7 @@ use weft_transport::Stopped;
 use crate::{Context, ControllerError};
 
 const WITHOUT_ALLOCATOR: &str = "this cluster has no allocator";
-const HOW_TO_START: &str =
-    "run `weft cluster start-allocator` once, on one member with a data directory";
+const ONCE: &str = "once, on one member with a data directory";
 /// How long an endpoint waits for the registration of this node.
 const REGISTERED_WITHIN: Duration = Duration::from_secs(10);
 /// Interval at which a request looks for a leader.
@@ -88,8 +87,9 @@ impl Context {
         if self.finds_allocator().await? {
             return Ok(());
         }
+        let start = self.agent.front_end().start_allocator;
         Err(refusal(format!(
-            "{WITHOUT_ALLOCATOR}, so it has no leader, networks or addresses: {HOW_TO_START}"
+            "{WITHOUT_ALLOCATOR}, so it has no leader, networks or addresses: {start} {ONCE}"
         )))
     }
 
@@ -119,9 +119,10 @@ impl Context {
         if self.finds_allocator().await? {
             return Ok(());
         }
+        let start = self.agent.front_end().start_allocator;
         Err(ControllerError::Named {
             text: format!(
-                "there is no network {wanted}, because {WITHOUT_ALLOCATOR}: use the tables of `_cluster`, or {HOW_TO_START}"
+                "there is no network {wanted}, because {WITHOUT_ALLOCATOR}: use the tables of `_cluster`, or {start} {ONCE}"
             ),
             error: Box::new(ControllerError::NoSuchNetwork(wanted.to_owned())),
         })

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tokio::time::{Instant, timeout, timeout_at};
-use weft_agent::readiness::{WAIT_MAX, not_synced};
+use weft_agent::readiness::WAIT_MAX;
 use weft_core::{
     model::{Name, NetworkId, NetworkRecord},
     tables::NETWORKS,
@@ -63,12 +63,12 @@ impl Context {
         deadline: Instant,
     ) -> Result<(), ControllerError> {
         if Instant::now() >= deadline {
-            return Err(not_synced(
-                NetworkId::CLUSTER,
-                "the list of networks",
-                self.agent.front_end(),
-            )
-            .into());
+            let list = "the list of networks";
+            return Err(self
+                .agent
+                .readiness
+                .not_synced(NetworkId::CLUSTER, list)
+                .into());
         }
         // After the deadline, the caller looks once more.
         let changed = timeout_at(deadline, self.handle.until_progress(seen)).await;
@@ -135,12 +135,8 @@ impl Context {
                     continue;
                 }
                 if Instant::now() >= deadline {
-                    return Err(not_synced(
-                        network.id,
-                        &format!("network {}", network.name),
-                        self.agent.front_end(),
-                    )
-                    .into());
+                    let subject = format!("network {}", network.name);
+                    return Err(self.agent.readiness.not_synced(network.id, &subject).into());
                 }
                 let id = network.id;
                 let changed = async {

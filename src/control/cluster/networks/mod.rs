@@ -154,13 +154,8 @@ impl Networks {
         let protocol = PortProtocol::Udp;
         let port = Port { protocol, number };
         for row in self.handle.rows(SERVICES).await? {
-            if row
-                .record
-                .spec
-                .publish
-                .iter()
-                .any(|mapping| mapping.port == port)
-            {
+            let published = &row.record.spec.publish;
+            if published.iter().any(|mapping| mapping.port == port) {
                 let by = format!("service {}", row.record.name);
                 return Err(ServiceError::PortInUse { port, by }.into());
             }

@@ -228,6 +228,14 @@ impl Diagnosis {
         self.skipped.push(SkippedCheck { check, reason });
     }
 
+    /// Skips the checks that need a data plane.
+    #[doc(hidden)]
+    pub fn skip_dataplane(&mut self, reason: &str) {
+        for check in [Check::Kernel, Check::Dataplane, Check::Names] {
+            self.skip(check, reason);
+        }
+    }
+
     /// Removes the findings that others explain, and sorts the remaining ones.
     pub fn keep_causes(&mut self) {
         let explained = self.findings.iter().flat_map(|it| it.explains.clone());

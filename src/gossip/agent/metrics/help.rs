@@ -5,7 +5,7 @@
 pub const HELP: &[(&str, &str)] = &[
     ("node_info", "Identity and version of this node; always 1."),
     ("uptime_seconds", "Time since the start of the node."),
-    ("problems", "Problems that weft status reports."),
+    ("problems", "Problems that weft status reports, apart from a missing leader and a full disk."),
     ("warnings", "Warnings that weft status reports."),
     ("members", "Members by state."),
     ("entries", "Entries and tombstones on this node."),

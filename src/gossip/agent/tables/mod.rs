@@ -145,11 +145,7 @@ impl Tables {
         let readiness = &self.agent.readiness;
         match mode {
             PutMode::Upsert => readiness.wait_during_start(written.id()).await?,
-            PutMode::Create | PutMode::Update => {
-                readiness
-                    .require(written.id(), network, self.agent.front_end())
-                    .await?;
-            }
+            PutMode::Create | PutMode::Update => readiness.require(written.id(), network).await?,
         }
         self.agent.namesakes.until_predecessors_are_down().await?;
         self.write(network, written, table, operation).await
@@ -194,10 +190,7 @@ impl Tables {
         min_nodes: usize,
     ) -> Result<(Applied, usize), AgentError> {
         let id = self.written_network(network).await?.id();
-        self.agent
-            .readiness
-            .require_restored(id, network, self.agent.front_end())
-            .await?;
+        self.agent.readiness.require_restored(id, network).await?;
         self.agent.counted_barrier(id, limit, min_nodes).await
     }
 
@@ -237,10 +230,7 @@ impl Tables {
             Some(networks) => networks.find_readable(wanted).await?,
             None => NetworkId::BUILT_IN,
         };
-        self.agent
-            .readiness
-            .require(network, wanted, self.agent.front_end())
-            .await?;
+        self.agent.readiness.require(network, wanted).await?;
         Ok(network)
     }
 

@@ -153,7 +153,7 @@ impl DiagnosisClient {
             dialer: inputs.parts.dialer.clone(),
             forwarder: Forwarder::new(&inputs.parts.handle, &inputs.parts.dialer),
             cluster: ClusterClient::new(inputs.parts, inputs.context),
-            members: inputs.members.clone(),
+            members: inputs.cluster.members.clone(),
             own,
         })
     }

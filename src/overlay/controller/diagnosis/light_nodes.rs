@@ -39,7 +39,7 @@ pub(super) async fn ask(
     let answer = match query {
         DiagnosisQuery::Report { .. } => {
             let faults: Vec<LightFault> = codec::decode(&call(LightQuery::Faults).await?)?;
-            let report = NodeReport {
+            let mut report = NodeReport {
                 node: member.node,
                 name: name.clone(),
                 diagnosis: Diagnosis {
@@ -48,6 +48,9 @@ pub(super) async fn ask(
                 },
                 tunnels: Vec::new(),
             };
+            report
+                .diagnosis
+                .skip_dataplane("the node has no data plane");
             json!(ProbedReport {
                 report,
                 failures: Some(Vec::new())

@@ -33,10 +33,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use weft_cluster::{
-    ChangeRecorder, Context, ControllerError, Dependencies, EntryPublisher, MemberDirectory,
-    Networks, NodeHealth, PluginChecks, feature::NetworkFeatures,
-};
+use weft_cluster::{ChangeRecorder, Cluster, Context, ControllerError, Dependencies, NodeHealth};
 use weft_core::model::NodeId;
 use weft_dns::SandboxDns;
 use weft_transport::streams::CallRejection;
@@ -80,21 +77,15 @@ pub struct DaemonListeners {
 
 /// The parts of the controller that the diagnosis reads. Each of its own parts keeps only those that it uses.
 pub(super) struct DiagnosisInputs<'a> {
+    pub(super) cluster: &'a Cluster,
     pub(super) parts: &'a Dependencies,
     pub(super) context: &'a Context,
-    pub(super) members: &'a MemberDirectory,
-    pub(super) networks: &'a Networks,
-    pub(super) publisher: &'a EntryPublisher,
     pub(super) engine: &'a EngineEndpoints,
     pub(super) services: &'a Services,
     pub(super) policies: &'a Arc<Policies>,
-    pub(super) features: &'a NetworkFeatures,
     pub(super) drivers: &'a DriverReports,
     pub(super) sandbox_dns: &'a SandboxDns,
     pub(super) reporter: &'a Arc<StatusReporter>,
-    pub(super) health: &'a Arc<NodeHealth>,
-    pub(super) plugins: &'a PluginChecks,
-    pub(super) changes: &'a Arc<ChangeRecorder>,
     pub(super) routes: &'a Arc<HostRoutes>,
     pub(super) unused_networks: &'a Arc<UnusedNetworks>,
     pub(super) dataplane: &'a DataplaneSlot,
@@ -139,7 +130,7 @@ impl Diagnostics {
                 arrivals: ArrivalSurvey {
                     client: client.clone(),
                 },
-                health: inputs.health.clone(),
+                health: inputs.cluster.health.clone(),
                 client,
                 host,
                 sandboxes,
@@ -150,7 +141,7 @@ impl Diagnostics {
                 tracer,
                 verifier,
                 denied,
-                changes: inputs.changes.clone(),
+                changes: inputs.cluster.changes.clone(),
             }
         })
     }

@@ -114,13 +114,13 @@ impl NodeDoctor {
             raft: inputs.parts.raft.clone(),
             tls: inputs.parts.tls.clone(),
             store: LocalStore::new(&inputs.parts.store),
-            networks: inputs.networks.clone(),
+            networks: inputs.cluster.networks.clone(),
             engine: inputs.engine.clone(),
             services: inputs.services.clone(),
-            plugins: inputs.plugins.clone(),
+            plugins: inputs.cluster.plugins.clone(),
             routes: inputs.routes.clone(),
             unused_networks: inputs.unused_networks.clone(),
-            health: inputs.health.clone(),
+            health: inputs.cluster.health.clone(),
             reporter: inputs.reporter.clone(),
             client: client.clone(),
             host: host.clone(),
@@ -464,14 +464,11 @@ fn add_states(view: &StatusView, diagnosis: &mut Diagnosis) {
         findings.push(Check::Kernel.problem(text));
     }
     if (view.dataplane.as_ref()).is_none_or(|it| it.state == DataplaneReadiness::Disabled) {
-        for check in [Check::Kernel, Check::Dataplane, Check::Names] {
-            let reason = if view.dataplane.is_some() {
-                "the node runs with --dataplane none"
-            } else {
-                "the node has no data plane"
-            };
-            diagnosis.skip(check, reason);
-        }
+        diagnosis.skip_dataplane(if view.dataplane.is_some() {
+            "the node runs with --dataplane none"
+        } else {
+            "the node has no data plane"
+        });
     }
     if view.docker.is_none() {
         for check in [Check::Engine, Check::Swarm] {

@@ -127,7 +127,7 @@ impl ProbeSandboxes {
             context: inputs.context.clone(),
             dataplane: inputs.dataplane.clone(),
             store: LocalStore::new(&inputs.parts.store),
-            publisher: inputs.publisher.clone(),
+            publisher: inputs.cluster.publisher.clone(),
             servers: ProbeServers::default(),
         })
     }

@@ -41,8 +41,8 @@ impl ReplicaVerifier {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
         Arc::new(Self {
             context: inputs.context.clone(),
-            health: inputs.health.clone(),
-            features: inputs.features.clone(),
+            health: inputs.cluster.health.clone(),
+            features: inputs.cluster.features.clone(),
             drivers: inputs.drivers.clone(),
             client: client.clone(),
         })

@@ -15,7 +15,7 @@ mod uplinks;
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::{sync::watch, task::JoinSet};
-use weft_cluster::{Context, ControllerError, Dependencies, context::local_store::LocalStore};
+use weft_cluster::{Cluster, Context, ControllerError, context::local_store::LocalStore};
 use weft_core::{
     model::{NetworkId, NetworkRecord},
     tables::{CAPABILITIES, CONTAINER_LABELS, SERVICES},
@@ -57,11 +57,8 @@ struct RunningPolicy {
 }
 
 impl Policies {
-    pub(crate) fn new(
-        parts: &Dependencies,
-        context: &Context,
-        dataplane: &DataplaneSlot,
-    ) -> Arc<Self> {
+    pub(crate) fn new(cluster: &Cluster, dataplane: &DataplaneSlot) -> Arc<Self> {
+        let Cluster { parts, context, .. } = cluster;
         let store = LocalStore::new(&parts.store);
         let uplinks = UplinkGuard::new(store.clone());
         let bypasses = context

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
-use weft_agent::readiness::not_synced;
 use weft_cluster::ControllerError;
 use weft_core::{
     model::{Name, NetworkRecord, NodeId, ServiceRecord},
@@ -39,9 +38,8 @@ impl Services {
             }
             if Instant::now() >= deadline {
                 let subject = format!("the backends of service {}", record.name);
-                return Err(
-                    not_synced(network.id, &subject, self.context.agent().front_end()).into(),
-                );
+                let readiness = &self.context.agent().readiness;
+                return Err(readiness.not_synced(network.id, &subject).into());
             }
             sleep(CHECK_EVERY).await;
         };
