@@ -10,6 +10,7 @@ mod allocator;
 pub mod bridge_options;
 mod contract;
 mod dataplane_error;
+#[doc(hidden)]
 pub mod defects;
 mod ipam;
 mod null;

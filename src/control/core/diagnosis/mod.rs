@@ -3,6 +3,7 @@
 //! [`Check`] is the one list of checks that `weft status`, `weft doctor` and the web page share.
 
 mod answers;
+#[doc(hidden)]
 pub mod fault;
 
 use std::collections::BTreeSet;
