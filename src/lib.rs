@@ -48,9 +48,9 @@
 //! before it in these tables. The one exception is the feature `control-socket` of `node`, which uses `daemon`. This package
 //! re-exports the linked ones. `docs/internals/architecture.md` follows an entry through the floors.
 //!
-//! `protocol`, `core` and `rules` make the decisions and perform no IO: they have no socket, clock, entropy, file, task, lock or
+//! `protocol`, `state` and `core` make the decisions and perform no IO: they have no socket, clock, entropy, file, task, lock or
 //! `async`. Time and randomness are arguments, so the same [`core::node::Node`] runs under tokio in the daemon and in virtual time
-//! in the simulator ([`sim`]). The module [`core`] has all three.
+//! in the simulator ([`sim`]). [`core`] re-exports the other two.
 //!
 //! | `src/gossip` | members and tables |
 //! |---|---|
@@ -61,24 +61,24 @@
 //!
 //! | `src/control` | the allocator and the drivers' contract |
 //! |---|---|
-//! | `core` | decisions of the allocator, and the records that every voter must understand |
+//! | `state` | decisions of the allocator, and the records that every voter must understand |
 //! | [`store`] | the data file: endpoints, entries and identity of this node |
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
-//! | [`driver`] | driver contract and registry |
+//! | `contract` | driver contract and registry |
 //! | `cluster` | operations on members, trust, networks, endpoints and addresses; the trait for extensions |
 //! | `lifecycle` | start and stop of a member |
 //! | [`node`] | the library `weft-node` |
 //!
 //! | `src/overlay` | the container network |
 //! |---|---|
-//! | `rules` | decisions: desired links and entries, services, policy, diagnosis |
+//! | [`core`] | decisions: desired links and entries, services, policy, diagnosis |
 //! | `privileges` | drops the privileges of the processes that outlive the daemon |
 //! | `ports` | sockets of published ports, and the process that serves them |
 //! | `wireguard` | WireGuard process for kernels without WireGuard |
 //! | [`dataplane`] | reconciles links, forwarding entries and filters in the kernel |
 //! | `lookup` | lookup of host names without the NSS modules of the C library |
 //! | [`plugin`] | client for Docker plugins |
-//! | `drivers` | overlay driver, plugin drivers |
+//! | [`driver`] | overlay driver, plugin drivers; it re-exports `contract` |
 //! | [`dns`] | DNS servers for endpoints and containers |
 //! | [`controller`] | the extension of a member: sandboxes, engines, services, policy, diagnosis, benchmarks |
 //! | [`docker`] | Docker: plugin protocols, networks and names of the engine |
@@ -199,10 +199,9 @@ pub mod controller {
 /// The decisions of a node, without IO.
 pub mod core {
     pub use weft_core::{
-        allocator, ipam, keys, membership, model, netdb, node, paths, prevote, stale, tables,
-        watch, wire,
+        allocator, diagnosis, ipam, keys, membership, model, netdb, node, overlay, paths, policy,
+        prevote, services, stale, tables, watch, wire,
     };
-    pub use weft_rules::{diagnosis, overlay, policy, services};
 }
 
 /// Start and stop of the daemon.
@@ -255,20 +254,20 @@ pub mod dns {
 
 /// The contract of drivers, their registry, and the drivers of Weft.
 pub mod driver {
+    #[doc(hidden)]
+    pub use weft_driver::means_already_exists;
     #[expect(deprecated, reason = "former names stay")]
     pub use weft_driver::{
         AddressRequest, Agreed, Allocation, Capability, DEFAULT_IPAM, DataplaneHealth,
-        DataplaneView, DataplaneWarning, Decoded, Driver, DriverError, DriverSource,
-        EncryptionView, EventBatch, Found, InterfaceName, IpamCapability, IpamDriver, IpamError,
-        Joined, Kind, NOT_FOUND_FOR, NULL_IPAM, NetworkAllocator, NodePlace, Notify, Null,
-        ObjectType, ObjectTypeError, Options, Origin, PluginHealth, PluginListed, PluginOrigin,
-        Pool, PoolRequest, Position, Progress, ReconcileCause, Reconciled, Registry, RegistryError,
-        RegistryKind, Route, SOURCE_DEADLINE, SandboxPlace, Scope, SourceError, SourceLookup,
-        Spaces, TableEvent, TableInterest, TunnelRequest, Veto, Why, bridge_options, pick_pool,
+        DataplaneView, DataplaneWarning, Decoded, Driver, DriverError, DriverSource, EchoSender,
+        Encryption, EncryptionView, EventBatch, Found, InterfaceName, IpamCapability, IpamDriver,
+        IpamError, Joined, Kind, NOT_FOUND_FOR, NULL_IPAM, NetworkAllocator, NodePlace, Notify,
+        Null, ObjectType, ObjectTypeError, Options, Origin, Overlay, PluginHealth, PluginListed,
+        PluginOrigin, Plugins, Pool, PoolRequest, Position, Progress, ReconcileCause, Reconciled,
+        Registry, RegistryError, RegistryKind, Remote, RemoteIpam, Route, SOURCE_DEADLINE,
+        SandboxPlace, Scope, SourceError, SourceLookup, Spaces, TableEvent, TableInterest,
+        TunnelRequest, Veto, Why, bridge_options, pick_pool,
     };
-    #[doc(hidden)]
-    pub use weft_drivers::means_already_exists;
-    pub use weft_drivers::{EchoSender, Encryption, Overlay, Plugins, Remote, RemoteIpam};
 }
 
 /// Membership and replicated tables in your own program.

@@ -12,10 +12,10 @@ use weft_core::keys::{self, KeyPlace};
 /// The modules of `protocol`, in order. A module uses only modules before it, so there are no cycles.
 const PROTOCOL_MODULES: &str =
     "model wire membership netdb watch paths tables stale fault front_end node";
-/// The same for `core` and `rules`.
-const CORE_MODULES: &str =
+/// The same for `state` and `core`.
+const STATE_MODULES: &str =
     "keys phrases model hosts ipam prevote overlay tables diagnosis policy allocator";
-const RULES_MODULES: &str = "overlay services policy diagnosis";
+const CORE_MODULES: &str = "overlay services policy diagnosis";
 /// The same for `cluster`.
 const CLUSTER_MODULES: &str = "error view context calls members changes trust ipam plugin_checks addresses extension feature networks \
     endpoints tables attachments restores allocator_start health without_containers decode cluster leave stream_handlers run";
@@ -35,12 +35,12 @@ const ENGINE_NAMES_BELOW: [&str; 9] = [
     // The names of interfaces whose address a node does not advertise.
     "gossip/transport/host_address.rs",
     // Labels and options, which any member may have to check as the leader.
-    "control/core/keys/",
-    "control/core/allocator/",
-    "control/core/overlay/mtu.rs",
-    "control/driver/",
+    "control/state/keys/",
+    "control/state/allocator/",
+    "control/state/overlay/mtu.rs",
+    "control/contract/",
     // The name of a check in the reports that members exchange.
-    "control/core/diagnosis/mod.rs",
+    "control/state/diagnosis/mod.rs",
 ];
 
 /// Entries of the top level, apart from dotfiles and the files that `.gitignore` names.
@@ -63,8 +63,8 @@ const TOP_LEVEL: [&str; 13] = [
 #[test]
 fn modules_of_the_decisions_use_only_modules_before_them() {
     check_order("src/gossip/protocol", PROTOCOL_MODULES);
-    check_order("src/control/core", CORE_MODULES);
-    check_order("src/overlay/rules", RULES_MODULES);
+    check_order("src/control/state", STATE_MODULES);
+    check_order("src/overlay/core", CORE_MODULES);
 }
 
 #[test]
@@ -129,16 +129,16 @@ fn lower_floors_name_no_container_engine() {
 
 #[test]
 fn decisions_have_the_lints_against_io() {
-    let lints = include_str!("control/core/.clippy.toml");
+    let lints = include_str!("control/state/.clippy.toml");
 
-    assert_eq!(include_str!("overlay/rules/.clippy.toml"), lints);
+    assert_eq!(include_str!("overlay/core/.clippy.toml"), lints);
 }
 
 #[test]
 fn labels_and_options_are_declared_in_one_table() {
     let mut files = rust_files("src");
     files.retain(|path| {
-        !path.starts_with(root().join("src/control/core/keys")) && !path.ends_with("store/file.rs")
+        !path.starts_with(root().join("src/control/state/keys")) && !path.ends_with("store/file.rs")
     });
     files.retain(|path| {
         let text = fs::read_to_string(path).unwrap();
@@ -148,7 +148,7 @@ fn labels_and_options_are_declared_in_one_table() {
     assert_eq!(
         files,
         Vec::<PathBuf>::new(),
-        "declare the key in src/control/core/keys"
+        "declare the key in src/control/state/keys"
     );
 }
 

@@ -1,6 +1,6 @@
 //! Starts the allocator inside a running cluster with a shared secret, and reports a second one.
 //!
-//! Only the [founding id](weft_core::wire::founding) keeps two allocators apart. The checks here make a second one rare: all members
+//! Only the [founding id](weft_state::wire::founding) keeps two allocators apart. The checks here make a second one rare: all members
 //! with a disk and all seeds must answer, and of concurrent starts, one member lets only one continue.
 
 use std::{
@@ -12,7 +12,8 @@ use std::{
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing_mutex::stdsync::Mutex;
 use weft_agent::search::SeedSearch;
-use weft_core::{
+use weft_raft::{ProposeError, Raft};
+use weft_state::{
     allocator::{Action, AllocatorError},
     diagnosis::list,
     front_end::FrontEnd,
@@ -22,7 +23,6 @@ use weft_core::{
     tables::{ENCRYPTION, LEADER, POOLS},
     wire::founding::FoundingId,
 };
-use weft_raft::{ProposeError, Raft};
 use weft_store::Store;
 use weft_transport::{Backoff, Handle, Stopped};
 

@@ -10,7 +10,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
-use weft_core::{
+use weft_state::{
     netdb::EntryChange,
     tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
 };

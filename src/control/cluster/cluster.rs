@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tokio_util::sync::CancellationToken;
 use weft_agent::members::capabilities::BUILT_IN_CAPABILITY;
-use weft_core::{model::Name, paths::PATHS_CAPABILITY, policy::POLICY_CAPABILITY};
+use weft_state::{model::Name, paths::PATHS_CAPABILITY, policy::POLICY_CAPABILITY};
 
 use crate::{
     AddMemberError, AddedMember, AddressLeases, AllocatorStart, ChangeRecorder, Context,

@@ -4,11 +4,11 @@ use std::vec;
 
 use bincode::{Decode, Encode};
 use weft_agent::reachability::{Reachability, ReachabilityRequest};
-use weft_core::{
+use weft_raft as raft;
+use weft_state::{
     allocator::{StateComparison, TransferReply},
     wire::{ca_rotation::MemberTrust, codec, keyring::CommittedKeyring},
 };
-use weft_raft as raft;
 use weft_transport::{
     join::{JoinReply, JoinRequest},
     streams::Service,
@@ -37,7 +37,7 @@ pub enum MessageDirection {
 
 /// Decodes bytes as every type that a service may receive or return, and encodes each result again.
 ///
-/// Messages of the network database are tested with [`Node::handle_stream`](weft_core::node::Node::handle_stream).
+/// Messages of the network database are tested with [`Node::handle_stream`](weft_state::node::Node::handle_stream).
 pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -> Vec<Vec<u8>> {
     let of_raft = |service| {
         let read = raft::decode_any(service, direction == MessageDirection::Request, bytes);

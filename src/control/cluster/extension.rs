@@ -5,10 +5,10 @@
 use std::net::IpAddr;
 
 use futures_util::future::{BoxFuture, pending, ready};
-use weft_core::model::{
+use weft_contract::{DataplaneError, Driver, DriverError, Joined};
+use weft_state::model::{
     ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, Prefix,
 };
-use weft_driver::{DataplaneError, Driver, DriverError, Joined};
 use weft_store::StoredEndpoint;
 use weft_transport::{Stopped, streams::CallRejection};
 

@@ -6,11 +6,11 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::future::BoxFuture;
-use weft_core::{
+use weft_contract::Options;
+use weft_state::{
     model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
     overlay::ComparedItem,
 };
-use weft_driver::Options;
 use weft_store::StoredEndpoint;
 use weft_transport::Stopped;
 

@@ -10,7 +10,8 @@ use std::{
 
 use tokio::{task::spawn_blocking, time::timeout};
 use weft_agent::metrics;
-use weft_core::{
+use weft_raft::{Raft, RaftStatus, Role};
+use weft_state::{
     diagnosis::{Check, Diagnosis, Finding, ReplicaSummary, Severity, fault::NodeFault},
     model::{NetworkId, NetworkRecord, NodeId},
     netdb::{
@@ -18,7 +19,6 @@ use weft_core::{
         fingerprints::{self, EntryHashes, TableId},
     },
 };
-use weft_raft::{Raft, RaftStatus, Role};
 use weft_store::Store;
 use weft_transport::{Handle, NodeStatus};
 

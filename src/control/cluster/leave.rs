@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_core::membership::MemberStatus;
+use weft_state::membership::MemberStatus;
 
 use crate::{Cluster, Code, ControllerError, Failure, VoteNeeded};
 

@@ -53,9 +53,9 @@ pub use weft_agent::{
     reachability::{PeerReachability, Reachability},
     tables::{Applied, LaggingMember, LogPosition, TableSummary},
 };
-use weft_core::model::{ClusterId, Labels, Name, NodeId};
-use weft_driver::Registry;
+use weft_contract::Registry;
 use weft_raft::Raft;
+use weft_state::model::{ClusterId, Labels, Name, NodeId};
 use weft_store::Store;
 use weft_transport::{
     Handle,

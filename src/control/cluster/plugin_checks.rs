@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
-use weft_core::{
+use weft_contract::{Registry, RegistryError, Scope};
+use weft_state::{
     diagnosis::{
         Severity,
         fault::{FaultCode, FaultSubject, NodeFault},
@@ -12,7 +13,6 @@ use weft_core::{
     model::{Name, NetworkRecord, driver_name},
     tables::{ENDPOINTS, NETWORKS},
 };
-use weft_driver::{Registry, RegistryError, Scope};
 use weft_transport::{Handle, Stopped};
 
 use crate::{

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
-use weft_core::model::NetworkId;
 use weft_raft::ClusterLogUpdate;
+use weft_state::model::NetworkId;
 use weft_transport::Stopped;
 
 use super::{

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use weft_agent::{calls, members::removed::REMOVED_ANSWER};
-use weft_core::{
+use weft_raft as raft;
+use weft_raft::{RaftTransport, TransportError};
+use weft_state::{
     allocator::{TransferReply, WantedAddress},
     model::NodeId,
     wire::codec,
 };
-use weft_raft as raft;
-use weft_raft::{RaftTransport, TransportError};
 use weft_transport::{
     Handle,
     streams::{CallRejection, Caller, Dialer, Handler, Service, StreamError},

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::watch;
 use weft_agent::tables::{self, KeyRange, PutOptions, Reply, Tables};
-use weft_core::{
+use weft_state::{
     model::{EndpointId, Key, NetworkId, NetworkRecord, TableEntry, TableName},
     netdb::{EntryView, PutMode},
 };

@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::{
+use weft_contract::{EncryptionView, InterfaceName, Route, SandboxPlace, Scope};
+use weft_state::{
     model::{
         ContainerLabels, DnsName, EndpointId, EndpointRecord, Mac, Name, NetworkRecord, NodeId,
         Prefix,
     },
     netdb::SyncState,
 };
-use weft_driver::{EncryptionView, InterfaceName, Route, SandboxPlace, Scope};
 
 /// `POST /v1/networks`: the network to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -21,7 +21,7 @@ pub struct CreateNetwork {
     /// Its name, unique in the cluster.
     pub name: Name,
     /// The driver; `overlay` by default.
-    #[serde(default = "overlay", with = "weft_core::model::driver_name")]
+    #[serde(default = "overlay", with = "weft_state::model::driver_name")]
     #[schemars(with = "String")]
     pub driver: Name,
     /// Options that are passed to the driver unchanged.
@@ -61,7 +61,7 @@ fn overlay() -> Name {
 #[serde(deny_unknown_fields)]
 pub struct CreateIpam {
     /// Its name.
-    #[serde(with = "weft_core::model::driver_name")]
+    #[serde(with = "weft_state::model::driver_name")]
     #[schemars(with = "String")]
     pub driver: Name,
     /// Options that are passed to the driver unchanged.
@@ -239,7 +239,7 @@ impl DriverKind {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DriverInfo {
     /// Its name.
-    #[serde(with = "weft_core::model::driver_name")]
+    #[serde(with = "weft_state::model::driver_name")]
     #[schemars(with = "String")]
     pub name: Name,
     /// Kind of the driver.

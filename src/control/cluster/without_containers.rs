@@ -5,13 +5,13 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, ready};
 use serde_json::{Value, json};
 use weft_agent::members::capabilities::is_light;
-use weft_core::{
+use weft_contract::{DriverError, Options};
+use weft_state::{
     diagnosis::NodeReport,
     ipam::check_range,
     keys,
     model::{Name, Prefix},
 };
-use weft_driver::{DriverError, Options};
 use weft_transport::{clock::next_tick, host_address::host_addresses, streams::CallRejection};
 
 use crate::{

@@ -14,7 +14,7 @@ use futures_util::future::{self, BoxFuture};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use weft_core::phrases::BEFORE_OPTION;
+use weft_state::phrases::BEFORE_OPTION;
 
 use super::{DataplaneError, DataplaneHealth, DataplaneView, EncryptionView, TunnelRequest};
 use crate::core::{

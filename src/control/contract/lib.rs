@@ -4,9 +4,10 @@
 //! receives the entries of other nodes in these tables. The entries that it returns from [`Driver::join`] exist exactly
 //! as long as the endpoint is joined: the caller publishes and removes them.
 
-use weft_core as core;
+use weft_state as core;
 
 mod allocator;
+pub mod basic_overlay;
 pub mod bridge_options;
 mod contract;
 mod dataplane_error;
@@ -14,7 +15,6 @@ mod dataplane_error;
 pub mod defects;
 mod ipam;
 mod null;
-pub mod overlay;
 mod registry;
 mod view;
 

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, fs, net::SocketAddr, path::Path};
 
 use anyhow::Context;
-use weft_core::model::NodeId;
+use weft_state::model::NodeId;
 
 use crate::{read_text, write_secret};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::{task::spawn_blocking, time::sleep};
 use weft_agent::search::ask;
-use weft_core::{
+use weft_state::{
     membership::MemberStatus,
     model::{Boot, nearest_first},
     node::decode_member_list,

@@ -2,8 +2,8 @@
 //!
 //! Only debug builds and builds with the feature `mutations` contain this module.
 
-use weft_core::model::{Mutated, Mutation};
-use weft_driver::defects::is_active;
+use weft_contract::defects::is_active;
+use weft_state::model::{Mutated, Mutation};
 use weft_store::{Store, StoreError};
 
 /// Activates the defects of the store, at the start of the daemon.

@@ -24,7 +24,7 @@ use weft_agent::{
     search::{MemberSearch, ask},
 };
 use weft_cluster::{Code, Failure, Faults, ask_for_containers, is_removal_error};
-use weft_core::{
+use weft_state::{
     front_end::FrontEnd,
     model::{Boot, NodeId, nearest_first},
     node::decode_member_list,

@@ -14,12 +14,12 @@ use weft_agent::{
     threads::ProtocolThreads,
 };
 use weft_cluster::{Cluster, Code, Failure, NO_CONTAINERS_CAPABILITY};
-use weft_core::{
+use weft_contract::{Driver, Null, Registry, RegistryError, basic_overlay::OverlayWithoutKernel};
+use weft_state::{
     membership::MemberStatus,
     model::{Label, Labels},
     paths::PathPlan,
 };
-use weft_driver::{Driver, Null, Registry, RegistryError, overlay::OverlayWithoutKernel};
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 

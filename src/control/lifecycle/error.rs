@@ -1,7 +1,7 @@
 //! Errors of the start and the stop of a member.
 
 use weft_cluster::{Code, Failure};
-use weft_core::front_end::FrontEnd;
+use weft_state::front_end::FrontEnd;
 use weft_store::StoreError;
 use weft_transport::BindError;
 

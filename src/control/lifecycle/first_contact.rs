@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 use weft_cluster::{Cluster, Code, Failure};
-use weft_core::{
+use weft_state::{
     front_end::FrontEnd,
     model::Name,
     paths::{PATHS_CAPABILITY, PathKind, PathsView},

@@ -4,14 +4,14 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use weft_core::{
+use weft_raft::{
+    ProposeError, Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, TransportError,
+};
+use weft_state::{
     allocator::{Action, Secret, TokenSecret},
     front_end::FrontEnd,
     model::{ClusterId, Name, NodeId},
     wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
-};
-use weft_raft::{
-    ProposeError, Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, TransportError,
 };
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{
@@ -181,11 +181,11 @@ pub fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonError> {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::{
+    use weft_raft::Recovery;
+    use weft_state::{
         ipam::{DefaultPools, SubnetPool},
         model::Prefix,
     };
-    use weft_raft::Recovery;
     use weft_transport::trust::VALID_FOR;
 
     use super::*;

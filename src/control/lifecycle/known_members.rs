@@ -9,7 +9,7 @@ use weft_agent::{
     tables::Reply,
 };
 use weft_cluster::{Code, Failure};
-use weft_core::{front_end::FrontEnd, membership::MemberUpdate, model::NodeId, wire::codec};
+use weft_state::{front_end::FrontEnd, membership::MemberUpdate, model::NodeId, wire::codec};
 use weft_store::{Store, StoreError};
 use weft_transport::Handle;
 

@@ -12,7 +12,7 @@ use std::{
 use tokio::time::Instant;
 use weft_agent::{address::OwnAddress, search};
 use weft_cluster::{Code, Failure, refusal_code};
-use weft_core::{
+use weft_state::{
     membership::MemberUpdate,
     model::NodeId,
     wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},

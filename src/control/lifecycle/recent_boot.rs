@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use weft_core::model::Boot;
+use weft_state::model::Boot;
 
 use crate::{boot_check::AHEAD_MAX, read_text, write_secret};
 

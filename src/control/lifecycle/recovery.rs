@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::Context;
 use rand::RngExt;
 use weft_cluster::Backup;
-use weft_core::{
+use weft_raft::{RecoverError, Recovery};
+use weft_state::{
     allocator::{NodeAdmission, TokenSecret},
     membership::MemberUpdate,
     model::{Hlc, NodeId, UnixMillis},
     wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
-use weft_raft::{RecoverError, Recovery};
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{
     clock,

@@ -14,11 +14,11 @@ use weft_agent::{
     threads::ProtocolThreads,
 };
 use weft_cluster::{Cluster, Code, ControllerError};
-use weft_core::{
+use weft_raft::ClusterLogUpdate;
+use weft_state::{
     model::{Boot, Hlc},
     tables::NODES,
 };
-use weft_raft::ClusterLogUpdate;
 
 use crate::{
     DaemonError, MemberSettings, MemberTasks, StartingMember, boot_check,

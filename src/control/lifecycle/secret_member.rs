@@ -1,7 +1,7 @@
 //! Identity of a node in a cluster with a shared secret. No other node admits it.
 
 use weft_cluster::{Code, Failure};
-use weft_core::{model::NodeId, wire::keyring::CommittedKeyring};
+use weft_state::{model::NodeId, wire::keyring::CommittedKeyring};
 use weft_store::{NodeIdentity, Store};
 use weft_transport::{clock, trust::SharedSecrets};
 

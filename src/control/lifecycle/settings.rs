@@ -11,7 +11,7 @@ use weft_agent::{
     host::Host,
 };
 use weft_cluster::Lifetimes;
-use weft_core::{
+use weft_state::{
     front_end::FrontEnd,
     membership::{MembershipConfig, Profile},
     model::{Labels, Name},

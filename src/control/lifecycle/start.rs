@@ -15,15 +15,15 @@ use weft_agent::{
     threads::{CallDispatcher, ProtocolThread, ProtocolThreads, run_on},
 };
 use weft_cluster::{Cluster, Code, Dependencies, Failure, RaftStreams, capabilities};
-use weft_core::{
+use weft_contract::Registry;
+use weft_raft::{ClusterLogUpdate, Raft, RaftConfig, RaftTimings};
+use weft_state::{
     membership::{MemberStatus, MemberUpdate, Profile},
     model::{Boot, Generation, Hlc, NodeId},
     netdb, node,
     paths::PathPlan,
     wire::{renewal::CertificateStatus, signature::ChecksumSigner},
 };
-use weft_driver::Registry;
-use weft_raft::{ClusterLogUpdate, Raft, RaftConfig, RaftTimings};
 use weft_store::Store;
 use weft_transport::{
     Handle, Sockets,

@@ -8,13 +8,13 @@ use std::{
 };
 
 use tokio::sync::watch;
-use weft_core::model::{Labels, Name};
-use weft_driver::{Driver, IpamDriver, NetworkAllocator, Origin};
+use weft_contract::{Driver, IpamDriver, NetworkAllocator, Origin};
 use weft_gossip::extension::{Call, RunNode, unique_name};
 use weft_lifecycle::{
     MemberSettings,
     embedded::{Embedding, RegisterDriver, StartExtended},
 };
+use weft_state::model::{Labels, Name};
 use weft_transport::trust::{DEFAULT_CLUSTER, SharedSecrets};
 
 use crate::{

@@ -4,7 +4,7 @@ use std::{any::Any, error::Error as StdError, sync::Arc};
 
 use weft_agent::AgentError;
 use weft_cluster::{Cluster, Code, ControllerError, Exit, Failure};
-use weft_driver::RegistryError;
+use weft_contract::RegistryError;
 use weft_gossip::{
     Error, ErrorKind,
     extension::{Call, NodeRuntime},

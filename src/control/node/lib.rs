@@ -38,15 +38,15 @@ pub use self::{
 /// The traits and types for [`NodeBuilder::driver`]. They are those of the built-in drivers.
 pub mod driver {
     pub use futures_util::future::BoxFuture;
-    pub use weft_core::model::{
-        EndpointId, EndpointRecord, Key, LimitError, Mac, Name, NetworkId, NetworkRecord, Prefix,
-        Subnet, TableEntry, TableName, Value,
-    };
-    pub use weft_core::watch::EntryScope;
-    pub use weft_driver::{
+    pub use weft_contract::{
         AddressRequest, Agreed, Allocation, Capability, Decoded, Driver, DriverError, EventBatch,
         InterfaceName, IpamCapability, IpamDriver, IpamError, Joined, NetworkAllocator, NodePlace,
         ObjectType, Options, Pool, PoolRequest, Position, Progress, Route, SandboxPlace, Scope,
         Spaces, TableEvent, TableInterest,
     };
+    pub use weft_state::model::{
+        EndpointId, EndpointRecord, Key, LimitError, Mac, Name, NetworkId, NetworkRecord, Prefix,
+        Subnet, TableEntry, TableName, Value,
+    };
+    pub use weft_state::watch::EntryScope;
 }

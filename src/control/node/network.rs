@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc, time::Duration};
 use weft_cluster::{
     Cluster, ControllerError, CreateIpam, CreateNetwork, EndpointState, EndpointView, SubnetRequest,
 };
-use weft_core::model::{Name, NetworkRecord, NodeId, Prefix};
 use weft_gossip::extension::{Call, NodeRuntime, replicated};
+use weft_state::model::{Name, NetworkRecord, NodeId, Prefix};
 
 use crate::{
     Error, ErrorKind, Table,

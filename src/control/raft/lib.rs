@@ -7,7 +7,7 @@
 //! however often it is sent. Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), as implemented by openraft;
 //! §6.4.1 for leader leases.
 
-use weft_core as core;
+use weft_state as core;
 use weft_store as store;
 
 mod autopilot;

@@ -14,7 +14,7 @@ use super::{
     StorageFault, Store, StoreError,
     write_times::{ENTRY_TIMES, WriteTimes},
 };
-pub use weft_core::tables::{EntryLifetime, EntryWrite, StoredValue};
+pub use weft_state::tables::{EntryLifetime, EntryWrite, StoredValue};
 
 use crate::core::{
     model::{Boot, EndpointId, Hlc, Key, NetworkId, TableEntry, TableName, Value},
@@ -370,7 +370,7 @@ fn with_time(
 #[cfg(test)]
 mod tests {
     use redb::ReadableTableMetadata;
-    use weft_core::model::UnixMillis;
+    use weft_state::model::UnixMillis;
 
     use super::*;
 

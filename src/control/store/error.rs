@@ -2,7 +2,7 @@
 
 use std::{error::Error, io, path::PathBuf};
 
-use weft_core::front_end::FrontEnd;
+use weft_state::front_end::FrontEnd;
 
 /// Error of opening, reading or writing the data file. The failed call has not changed the file, except that
 /// its change may be on disk after [`StoreError::Io`].
@@ -81,26 +81,24 @@ impl StoreError {
     /// Returns the text with the settings of a front end.
     #[doc(hidden)]
     pub fn text_for(&self, front: &FrontEnd) -> String {
+        let data_dir = front.data_dir;
+        let user = if front.is_daemon {
+            "weft daemon"
+        } else {
+            "node"
+        };
         match self {
             Self::InUse { path } => format!(
                 "{} is in use: another {user} runs on this data directory; stop it, or choose another {data_dir}",
-                path.display(),
-                user = if front.is_daemon {
-                    "weft daemon"
-                } else {
-                    "node"
-                },
-                data_dir = front.data_dir
+                path.display()
             ),
             Self::Foreign { path } => format!(
                 "{} is not a weft data file: move it away, or choose another {data_dir}",
-                path.display(),
-                data_dir = front.data_dir
+                path.display()
             ),
             Self::Denied { path } => format!(
                 "no permission to read and write {}: run weft as the owner of the file, check that the file system is not read-only, or choose another {data_dir}",
-                path.display(),
-                data_dir = front.data_dir
+                path.display()
             ),
             Self::Corrupt { .. }
             | Self::Newer { .. }

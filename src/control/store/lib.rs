@@ -4,7 +4,7 @@
 //! **Invariants:** a write is on disk when the call returns (fsync). After a crash or on a full disk it is complete or absent.
 //! Only one daemon uses the file. Calls block until the disk has answered: async tasks call them on a thread for blocking work.
 
-use weft_core as core;
+use weft_state as core;
 
 mod container_engine;
 mod containers;

@@ -133,12 +133,6 @@ impl Controller {
         let sandboxes = Sandboxes::new(&cluster, &sandbox_dns, &host_guard, &dataplane);
         let engine = EngineEndpoints::new(&cluster, &sandboxes);
         let podman = PodmanEndpoints::new(&cluster);
-        let separate_volumes = context.faults().register(SeparateVolumes {
-            context: context.clone(),
-            handle: cluster.parts.handle.clone(),
-        });
-        let unused_keys = context.faults().register(UnusedKeys(store.clone()));
-        let ignored = context.faults().register(IgnoredInputs::new(store.clone()));
         let unused_networks = UnusedNetworks::new(&cluster);
         let services = Services::new(&cluster, &host_guard, &dataplane);
         let policies = Policies::new(&cluster, &dataplane);
@@ -165,13 +159,16 @@ impl Controller {
             engine: engine.clone(),
             podman: podman.clone(),
             unused_networks: unused_networks.clone(),
-            ignored,
+            ignored: context.faults().register(IgnoredInputs::new(store.clone())),
             services: Arc::new(services.clone()),
             drivers: drivers.clone(),
             bench: bench.clone(),
             diagnosis: diagnosis.clone(),
-            _unused_keys: unused_keys,
-            _separate_volumes: separate_volumes,
+            _unused_keys: context.faults().register(UnusedKeys(store.clone())),
+            _separate_volumes: context.faults().register(SeparateVolumes {
+                context: context.clone(),
+                handle: cluster.parts.handle.clone(),
+            }),
         });
         let features: [Arc<dyn NetworkFeature>; _] = [extension.services.clone(), policies.clone()];
         cluster.features.register(extension.clone(), &features);

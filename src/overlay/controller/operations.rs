@@ -8,14 +8,16 @@ use weft_cluster::{
     Cluster, ClusterChanges, ControllerError, EndpointView, RemovedMember,
     trust::node_removal::refused_as_powered_off,
 };
-use weft_core::model::Port;
-use weft_raft::ClusterLogUpdate;
-use weft_rules::diagnosis::{
-    Diagnosis,
-    cluster::ClusterStatus,
-    replicas::Verification,
-    trace::{SourceError, Trace},
+use weft_core::{
+    diagnosis::{
+        Diagnosis,
+        cluster::ClusterStatus,
+        replicas::Verification,
+        trace::{SourceError, Trace},
+    },
+    model::Port,
 };
+use weft_raft::ClusterLogUpdate;
 use weft_transport::streams::{CallRejection, Caller, Handler, Service};
 
 use crate::{ChangeSpread, Controller, DenialReport, PolicyTrace, StatusView};

@@ -21,13 +21,13 @@ use weft_cluster::{
     networks::routes::{PUBLISHED_MAX, READ_EVERY},
 };
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     ipam::AddressSpace,
     model::{NetworkRecord, Prefix},
     phrases::OF_NETWORK,
 };
 use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
 use weft_dns::has_guests;
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_transport::{Stopped, clock::next_tick};
 
 use crate::sandboxes::host_guard::HostGuard;

@@ -9,13 +9,15 @@ use weft_cluster::{
     Certificate, Cluster, Context, ControllerError, Faults, NamedMember, Networks, NodeFacts,
     NodeHealth, Setup, TrustServices, context::OVERLAY, live_leader, networks::encryption,
 };
-use weft_core::model::{ClusterId, Name, NetworkId, NodeId};
+use weft_core::{
+    diagnosis::{
+        Severity,
+        fault::{FaultCode, FaultSubject, NodeFault},
+    },
+    model::{ClusterId, Name, NetworkId, NodeId},
+};
 use weft_driver::{DataplaneHealth, EncryptionView, Registry};
 use weft_raft::{Raft, RaftStatus};
-use weft_rules::diagnosis::{
-    Severity,
-    fault::{FaultCode, FaultSubject, NodeFault},
-};
 use weft_store::Store;
 use weft_transport::NodeStatus;
 

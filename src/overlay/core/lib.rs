@@ -1,7 +1,7 @@
-//! The decisions of the container network: pure state machines, as in `weft-core`. No socket, clock, entropy, file, task, lock or
-//! `async`.
+//! The decisions of the container network: pure state machines. No socket, clock, entropy, file, task, lock or `async`.
 //!
-//! Each module re-exports the part of its subject that all members need, which is in `weft-core`.
+//! This package re-exports the decisions of the floors below, so the packages above it need only one path. Its own modules include
+//! the part of their subject that all members need, which is in `weft-state`.
 
 pub mod diagnosis;
 pub mod overlay;
@@ -9,4 +9,8 @@ pub mod overlay;
 pub mod policy;
 pub mod services;
 
-use weft_core::{keys, model, netdb, paths, tables};
+pub use weft_state::{
+    allocator, ipam, membership, model, netdb, node, prevote, stale, tables, watch, wire,
+};
+#[doc(hidden)]
+pub use weft_state::{front_end, keys, paths, phrases};

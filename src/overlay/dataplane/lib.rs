@@ -39,11 +39,11 @@ pub use linux::{
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};
-pub use weft_driver::DataplaneError;
+pub use weft_contract::DataplaneError;
 #[doc(hidden)]
-pub use weft_driver::defects;
+pub use weft_contract::defects;
 
-use weft_rules::overlay::{DataplaneState, Underlay};
+use weft_core::overlay::{DataplaneState, Underlay};
 
 use crate::core::model::{EndpointId, Mac, NetworkId, Prefix, Vtep};
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::PoisonError};
 
 use futures_util::future::{self, BoxFuture};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_rules::overlay::{DataplaneState, Link, LinkId};
+use weft_core::overlay::{DataplaneState, Link, LinkId};
 
 use super::{Dataplane, DataplaneError, Step};
 use crate::core::model::{NetworkId, Vni};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_rules::overlay::{DataplaneState, Link, LinkId, VtepAllowlist};
+use weft_core::overlay::{DataplaneState, Link, LinkId, VtepAllowlist};
 
 use crate::core::model::{Mac, Vni, Vtep};
 

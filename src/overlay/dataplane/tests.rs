@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use proptest::{collection::btree_map, prelude::*, sample::select};
-use weft_rules::overlay::{Link, LinkId, VtepAllowlist};
+use weft_core::overlay::{Link, LinkId, VtepAllowlist};
 
 use super::*;
 use crate::core::model::{Vni, Vtep};

@@ -19,9 +19,9 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 use weft_core::{
     model::{NodeId, Prefix},
+    overlay::WIREGUARD_PREFIX,
     tables::{HOST_ADDRESSES, REMOVED},
 };
-use weft_rules::overlay::WIREGUARD_PREFIX;
 use weft_transport::{Handle, Stopped, host_address::source_towards};
 
 use super::upstream::is_local;

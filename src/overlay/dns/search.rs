@@ -10,8 +10,10 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_core::model::{Family, NetworkId, NetworkRecord, is_internal};
-use weft_rules::services::names::readings;
+use weft_core::{
+    model::{Family, NetworkId, NetworkRecord, is_internal},
+    services::names::readings,
+};
 
 use super::{DnsClient, NameTable, table::EndpointKinds};
 

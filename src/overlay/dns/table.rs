@@ -1,4 +1,4 @@
-//! The names that a client may resolve: those of the networks, the services and the [endpoints](weft_rules::services::names).
+//! The names that a client may resolve: those of the networks, the services and the [endpoints](weft_core::services::names).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,13 +7,17 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_core::model::{
-    EndpointId, EndpointRecord, NetworkId, NetworkRecord, NodeId, ReadinessRecord, ServiceRecord,
-};
-use weft_rules::services::{
-    claims::ServiceClaim,
-    names::{
-        ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, readings, remove_hidden_hosts,
+use weft_core::{
+    model::{
+        EndpointId, EndpointRecord, NetworkId, NetworkRecord, NodeId, ReadinessRecord,
+        ServiceRecord,
+    },
+    services::{
+        claims::ServiceClaim,
+        names::{
+            ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, readings,
+            remove_hidden_hosts,
+        },
     },
 };
 
@@ -351,8 +355,10 @@ fn remove_from<K: Ord, Id: Ord>(index: &mut BTreeMap<K, BTreeSet<Id>>, key: &K, 
 
 #[cfg(test)]
 mod tests {
-    use weft_core::model::{Mac, Name, Prefix, ServiceSpec, Subnet};
-    use weft_rules::services::hosts;
+    use weft_core::{
+        model::{Mac, Name, Prefix, ServiceSpec, Subnet},
+        services::hosts,
+    };
 
     use super::*;
     use crate::search::{NameSource, SearchRules, SearchedNetwork};

@@ -10,10 +10,8 @@ use weft_controller::{ControllerError, PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
     keys,
     model::{INTERNAL_OPTION, NetworkRecord, Prefix, is_internal},
-    phrases::BEFORE_OPTION,
-};
-use weft_rules::{
     overlay::{ENCRYPTED_OPTION, is_encrypted},
+    phrases::BEFORE_OPTION,
     policy::{ALLOW, AllowList, MODE_OPTION, NetworkPolicy, Permission, differing_option},
 };
 

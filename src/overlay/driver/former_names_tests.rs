@@ -7,12 +7,12 @@ use futures_util::{
     future::{self, BoxFuture},
 };
 use tokio_util::sync::CancellationToken;
-use weft_core::model::{
-    EndpointId, EndpointRecord, Key, Mac, Name, NetworkId, NetworkRecord, Prefix, TableName, Value,
-};
-use weft_driver::{
+use weft_contract::{
     Allocation, Capability, Driver, DriverError, Joined, NetworkAllocator, Null, SandboxPlace,
     TableEvent, TableInterest,
+};
+use weft_core::model::{
+    EndpointId, EndpointRecord, Key, Mac, Name, NetworkId, NetworkRecord, Prefix, TableName, Value,
 };
 
 const NETWORK: NetworkId = NetworkId(1);
@@ -45,11 +45,13 @@ fn driver_with_former_method_names_works() {
 #[tokio::test]
 #[expect(deprecated, reason = "a program for release 0.1.0 uses these names")]
 async fn former_names_can_be_called() {
-    use weft_core::model::{Dot, Vtep};
-    use weft_rules::overlay::Underlay;
+    use weft_core::{
+        model::{Dot, Vtep},
+        overlay::Underlay,
+    };
 
     let _type: Option<Dot> = None;
-    let _method = <crate::RemoteIpam as weft_driver::IpamDriver>::life;
+    let _method = <crate::RemoteIpam as weft_contract::IpamDriver>::life;
     let underlay = Underlay::assumed(Vtep([192, 0, 2, 1].into()));
     let driver = crate::Overlay::new(
         underlay,

@@ -1,4 +1,6 @@
 //! The drivers of the container network: [`Overlay`] programs VXLAN tunnels, and [`Remote`] and [`RemoteIpam`] call plugins.
+//!
+//! This package re-exports their contract and registry.
 
 mod former_names;
 #[cfg(test)]
@@ -6,6 +8,8 @@ mod former_names_tests;
 mod overlay;
 mod remote;
 mod sandbox;
+
+pub use weft_contract::*;
 
 pub use self::overlay::{EchoSender, Encryption, Overlay};
 #[doc(hidden)]

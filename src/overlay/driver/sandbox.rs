@@ -2,9 +2,9 @@
 
 use std::{net::IpAddr, path::Path};
 
+use weft_contract::{DriverError, Joined, SandboxPlace};
 use weft_core::model::{EndpointRecord, Prefix};
 use weft_dataplane::{Dataplane, DataplaneError, Placement, SandboxAttachment};
-use weft_driver::{DriverError, Joined, SandboxPlace};
 
 /// Moves `link` into the sandbox. Returns its name there and the record to store.
 pub(super) async fn enter(

@@ -34,7 +34,7 @@ use tracing_mutex::stdsync::Mutex;
 
 #[doc(hidden)]
 pub use null::null_as_default;
-pub use weft_driver::{PluginHealth, PluginListed, PluginOrigin};
+pub use weft_contract::{PluginHealth, PluginListed, PluginOrigin};
 
 pub use activations::Activations;
 pub use client::{CallError, Client, LateResponse, PluginAddress, SocketIdentity};

@@ -18,8 +18,10 @@ use rustix::net::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{io::Interest, net::UnixStream};
-use weft_core::model::{Name, Prefix};
-use weft_rules::services::choice::BackendChoice;
+use weft_core::{
+    model::{Name, Prefix},
+    services::choice::BackendChoice,
+};
 
 use crate::{SocketKey, limits::PortLimitCounts};
 

@@ -24,7 +24,7 @@ use nix::{
     unistd::geteuid,
 };
 use serde::{Deserialize, Serialize};
-use weft_rules::overlay::{PeerChange, PeerStatus, WireguardPublicKey, WireguardSecret};
+use weft_core::overlay::{PeerChange, PeerStatus, WireguardPublicKey, WireguardSecret};
 
 use crate::Device;
 
@@ -141,7 +141,7 @@ fn respond(device: &Device, mut stream: UnixStream) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
-    use weft_rules::overlay::PeerConfig;
+    use weft_core::overlay::PeerConfig;
 
     use super::*;
 

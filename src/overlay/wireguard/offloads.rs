@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use weft_rules::overlay::kernel_version;
+use weft_core::overlay::kernel_version;
 
 /// The offloads that are safe to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -16,9 +16,7 @@ use gotatun::{
     x25519::{PublicKey, StaticSecret},
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_rules::overlay::{
-    PeerChange, PeerConfig, PeerStatus, WireguardPublicKey, WireguardSecret,
-};
+use weft_core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardPublicKey, WireguardSecret};
 
 use crate::{
     control::DeviceStatus,

@@ -14,16 +14,16 @@ use weft_api::{
 };
 use weft_containers::docker::engine;
 use weft_controller::{HostSetup, check_host, engine_findings, kernel_finding, port_users};
-use weft_core::model::{Port, PortProtocol, printable};
+use weft_core::{
+    diagnosis::{Check, Diagnosis, Finding, Severity, label},
+    model::{Port, PortProtocol, printable},
+    overlay::TunnelSettings,
+};
 use weft_daemon::{
     config::{Config, HostDefaults, Layer, is_docker_expected},
     default_source, engine_cleanup, last_error,
 };
 use weft_dataplane::Kernel;
-use weft_rules::{
-    diagnosis::{Check, Diagnosis, Finding, Severity, label},
-    overlay::TunnelSettings,
-};
 use weft_store::FILE_NAME;
 
 use super::{

@@ -134,7 +134,7 @@ pub(super) fn show_members(members: &[ListedMember], now: UnixMillis) -> String 
 fn show_path(listed: &ListedMember) -> String {
     match (&listed.relay, listed.path) {
         (Some(relay), _) => format!("via {relay}"),
-        (None, Some(path)) => weft_rules::diagnosis::label(path),
+        (None, Some(path)) => weft_core::diagnosis::label(path),
         (None, None) => none(),
     }
 }

@@ -14,8 +14,6 @@ use weft_controller::is_warning_of_network;
 use weft_core::{
     keys::IPAM_AUXILIARY,
     model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
-};
-use weft_rules::{
     overlay::{is_encrypted, set_encrypted},
     services::{hosts::HOSTS_OPTION, labels::LABELS_OPTION},
 };

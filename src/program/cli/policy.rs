@@ -11,9 +11,9 @@ use weft_api::{
         policy::{Denial, DenialReport, NetworkDenials, Permission, PolicyListing, PolicyMode},
     },
 };
-use weft_core::model::{ContainerLabels, Name, printable};
-use weft_rules::{
+use weft_core::{
     diagnosis::{label, list},
+    model::{ContainerLabels, Name, printable},
     policy::{ALLOW, AllowList, MODE_OPTION},
 };
 use weft_transport::clock;

@@ -9,7 +9,7 @@ use weft_api::{
         types::{Code, Endpoint, Failure},
     },
 };
-use weft_rules::services::ports::MappingRange;
+use weft_core::services::ports::MappingRange;
 
 use super::{
     args::{HostCommand, ServiceCommand, ServiceNames},

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use weft_api::{client::Client, http::Exit};
-use weft_core::model::printable;
-use weft_rules::diagnosis::{
-    Check, DEPENDENT, Severity, SkippedCheck,
-    cluster::{ClusterStatus, SilentMember},
-    label, list,
+use weft_core::{
+    diagnosis::{
+        Check, DEPENDENT, Severity, SkippedCheck,
+        cluster::{ClusterStatus, SilentMember},
+        label, list,
+    },
+    model::printable,
 };
 
 use super::{

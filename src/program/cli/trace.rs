@@ -7,8 +7,7 @@ use weft_api::{
         diagnosis::{PolicyTrace, StepResult, TraceQuery},
     },
 };
-use weft_core::model::printable;
-use weft_rules::diagnosis::label;
+use weft_core::{diagnosis::label, model::printable};
 
 use super::{
     args::TraceArgs,

@@ -33,13 +33,11 @@ use weft_core::{
         DnsName, Family, INTERNAL_OPTION, LimitError, Mac, MacError, Name, Prefix, Subnet,
         is_internal,
     },
-};
-use weft_dns::{PODMAN_DOMAIN, second_resolver};
-use weft_driver::{DriverError, bridge_options};
-use weft_rules::{
     overlay::is_encrypted,
     policy::{PENDING_LABEL, any_active, differing_option},
 };
+use weft_dns::{PODMAN_DOMAIN, second_resolver};
+use weft_driver::{DriverError, bridge_options};
 
 use super::{
     attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},

@@ -32,8 +32,8 @@ use weft_controller::{
 use weft_core::{
     keys::{CONTAINER_PORTS, is_of_weft},
     model::{ContainerLabels, DnsName, EndpointId},
+    services::labels::{PROPERTIES, SERVICE, compose_service, mark_stateful},
 };
-use weft_rules::services::labels::{PROPERTIES, SERVICE, compose_service, mark_stateful};
 use weft_transport::clock::wall;
 
 /// The only argument of the process. Its input is a `FollowedContainer`.

@@ -10,7 +10,7 @@ use weft_controller::{Controller, DaemonListeners};
 use weft_core::paths::PathPlan;
 use weft_dataplane::PathRules;
 use weft_dns as dns;
-use weft_drivers::Overlay;
+use weft_driver::Overlay;
 use weft_lifecycle::{DaemonError, ExitReason, MemberStart, RunningMember, StartingMember};
 
 use crate::{

@@ -16,15 +16,16 @@ use weft_agent::address::Advertised;
 use weft_api::http::{UnixServer, types::Code};
 use weft_containers::docker::{engine, plugin as docker};
 use weft_controller::{BENCH_CAPABILITY, LEADERLESS_BENCH_CAPABILITY};
-use weft_core::model::{NetworkId, NodeId, Vtep};
+use weft_core::{
+    model::{NetworkId, NodeId, Vtep},
+    overlay::{Underlay, WireguardKeys},
+};
 use weft_dataplane::{Dataplane, Kernel, Memory};
 use weft_dns as dns;
-use weft_driver::Registry;
-use weft_drivers::{Encryption, Overlay, Plugins};
+use weft_driver::{Encryption, Overlay, Plugins, Registry};
 use weft_lifecycle::{StartingMember, embedded::Embedding};
 use weft_plugin as plugin;
 use weft_plugin::{Directories, Getter};
-use weft_rules::overlay::{Underlay, WireguardKeys};
 use weft_store::Store;
 use weft_transport::{clock, host_address::source_towards};
 

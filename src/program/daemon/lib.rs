@@ -34,7 +34,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use weft_core::front_end::FrontEnd;
 use weft_lifecycle::{
-    MemberSettings, MemberStart, disk_space,
+    MemberStart, disk_space,
     embedded::Embedding,
     member::{self, LocalMember},
     start_threads,
@@ -49,6 +49,7 @@ pub use self::{
 };
 #[doc(hidden)]
 pub use weft_agent::{address::default_source, threads::may_block};
+use weft_core::services::ports::PortRanges;
 use weft_core::{
     model::{ClusterId, Name, NodeId},
     netdb::GossipSettings,
@@ -56,7 +57,6 @@ use weft_core::{
 pub use weft_lifecycle::DaemonError;
 #[doc(hidden)]
 pub use weft_lifecycle::{ExitReason, StartProgress, founding, last_error, recovery, write_secret};
-use weft_rules::services::ports::PortRanges;
 use weft_store::Store;
 use weft_transport::{Sockets, trust::SharedSecrets};
 
@@ -100,6 +100,7 @@ impl SecretStart {
 #[derive(Default)]
 struct StartOptions<'a> {
     publish_ports: PortRanges,
+    gossip: GossipSettings,
     relay: RelayMode,
     /// `None` if the daemon has the process to itself.
     embedding: Option<&'a Embedding>,
@@ -122,23 +123,11 @@ pub async fn start(
 ) -> Result<(Daemon, bool), DaemonError> {
     let options = StartOptions {
         publish_ports,
+        gossip: gossip.clone(),
         relay,
         embedding: None,
     };
-    let settings = MemberSettings {
-        gossip: gossip.clone(),
-        ..config.member_settings()
-    };
-    let started = start_parts(
-        config,
-        settings,
-        options,
-        secret,
-        may_found,
-        is_requested,
-        progress,
-    )
-    .await;
+    let started = start_parts(config, options, secret, may_found, is_requested, progress).await;
     match &started {
         _ if secret.is_some_and(|secret| secret.memory.is_some()) => {}
         Ok(_) => last_error::clear(&config.data_dir),
@@ -149,13 +138,14 @@ pub async fn start(
 
 async fn start_parts(
     config: &Config,
-    settings: MemberSettings,
     options: StartOptions<'_>,
     secret: Option<&SecretStart>,
     may_found: bool,
     is_requested: bool,
     progress: StartProgress,
 ) -> Result<(Daemon, bool), DaemonError> {
+    let mut settings = config.member_settings();
+    settings.gossip = options.gossip.clone();
     let threads = start_threads()?;
     raise_open_files_limit();
     let directory = config.data_dir.clone();

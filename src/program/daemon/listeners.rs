@@ -11,8 +11,10 @@ use weft_api::http::{
     types::{Code, Failure},
 };
 use weft_containers::docker::{engine, plugin::request_handover};
-use weft_core::model::PortProtocol::{Tcp, Udp};
-use weft_rules::services::ports::{PortPolicy, PortRanges};
+use weft_core::{
+    model::PortProtocol::{Tcp, Udp},
+    services::ports::{PortPolicy, PortRanges},
+};
 use weft_transport::{BindError, Sockets};
 
 use crate::{

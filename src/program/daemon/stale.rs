@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 
 use weft_core::{model::NodeId, stale::AwayMember};
-use weft_drivers::{EchoSender, Overlay};
+use weft_driver::{EchoSender, Overlay};
 use weft_store::Store;
 use weft_transport::{Handle, Stopped};
 

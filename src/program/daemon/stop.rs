@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use weft_containers::docker::engine::EngineConfig;
 use weft_dataplane::Kernel;
-use weft_drivers::Overlay;
+use weft_driver::Overlay;
 use weft_lifecycle::StopSteps;
 use weft_store::Store;
 

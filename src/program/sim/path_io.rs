@@ -11,9 +11,9 @@ use weft_core::{
     model::{Boot, Instant, NodeId, Vtep},
     netdb::{CallId, StreamCall},
     node::Node,
+    overlay::{wireguard_address, wireguard_node},
     paths::{BIND_PREFIX, CALL_WITHIN, PROBE_PREFIX, PathCall, PathCallResult, PathSettings},
 };
-use weft_rules::overlay::{wireguard_address, wireguard_node};
 
 use super::{
     nat::{NatRouters, RoutedPacket},

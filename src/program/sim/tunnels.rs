@@ -10,9 +10,9 @@ use std::{
 use bytes::Bytes;
 use weft_core::{
     model::NodeId,
+    overlay::{WireguardPublicKey, WireguardRecord},
     paths::{PROBE_PREFIX, PathPlan, TunnelPlan},
 };
-use weft_rules::overlay::{WireguardPublicKey, WireguardRecord};
 
 pub(super) const GOSSIP_PORT: u16 = 9338;
 const WIREGUARD_PORT: u16 = 9339;

@@ -3,8 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
-use weft_core::model::{Instant, NodeId, Vtep};
-use weft_rules::overlay::wireguard_node;
+use weft_core::{
+    model::{Instant, NodeId, Vtep},
+    overlay::wireguard_node,
+};
 
 use super::{
     link::Links,

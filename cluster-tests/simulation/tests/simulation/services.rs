@@ -12,10 +12,10 @@ use weft_core::{
         EndpointId, EndpointRecord, Mac, Name, NetworkId, Prefix, ReadinessRecord, ServiceRecord,
         ServiceSpec, TableEntry,
     },
+    services::{Balancer, BalancerChange, BalancerEntry},
     tables::{ENDPOINTS, READINESS},
     watch::WatchFilter,
 };
-use weft_rules::services::{Balancer, BalancerChange, BalancerEntry};
 use weft_sim::{NoObserver, Simulation};
 
 const APP: NetworkId = NetworkId(1);

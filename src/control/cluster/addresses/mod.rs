@@ -10,7 +10,8 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::sync::Notify;
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::{
         Action, ActionResult, AllocatorError, LeaseClient, LeaseReply, LeaseRequest, LeaseStep,
         ReturnableLease,
@@ -18,7 +19,6 @@ use weft_core::{
     ipam::AddressError,
     model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
 };
-use weft_raft::Raft;
 use weft_store::FormerAddress;
 use weft_transport::{Handle, Stopped, clock::next_tick, streams::Dialer};
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_core::{
+use weft_state::{
     allocator::{Action, AllocatorError, TransferReply, WantedAddress},
     model::{Hlc, NetworkId, NetworkRecord, Prefix},
     tables::BLOCKS,

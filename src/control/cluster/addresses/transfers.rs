@@ -9,7 +9,7 @@ use std::{cmp::Reverse, collections::BTreeMap, future::Future, net::IpAddr, time
 
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
-use weft_core::{
+use weft_state::{
     allocator::{
         AddressSearch, AllocatorError, LeaseClient, LeaseRequest, SearchStep, Transfer,
         TransferReply, WantedAddress,
@@ -40,7 +40,7 @@ const CROWDED_SEARCH_MAX: Duration = Duration::from_secs(120);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long a request of another node waits for an operation in the same network.
 const LOCK_WITHIN: Duration = Duration::from_secs(2);
-/// Nodes that support this version of [actions](weft_core::allocator::ACTIONS_VERSION) can transfer addresses.
+/// Nodes that support this version of [actions](weft_state::allocator::ACTIONS_VERSION) can transfer addresses.
 const TRANSFER_VERSION: u8 = 5;
 /// Pause before a request is repeated.
 const RETRY_EVERY: Duration = Duration::from_millis(100);

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_core::{
+use weft_state::{
     allocator::{LeaseRequest, Transfer, WantedAddress},
     model::{Family, NetworkRecord},
 };

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 use futures_util::future::try_join_all;
 use tokio::sync::{Mutex, oneshot};
-use weft_core::model::{Name, NetworkId};
-use weft_driver::{Driver, TableInterest};
+use weft_contract::{Driver, TableInterest};
+use weft_state::model::{Name, NetworkId};
 use weft_transport::Stopped;
 
 use super::{

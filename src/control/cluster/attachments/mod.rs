@@ -11,12 +11,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use weft_core::{
+use weft_contract::{Driver, DriverError, NodePlace, Registry, RegistryKind, Scope, TableInterest};
+use weft_state::{
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
     netdb::WriteError,
 };
-use weft_driver::{Driver, DriverError, NodePlace, Registry, RegistryKind, Scope, TableInterest};
 use weft_store::{NetworkIntent, StoredEndpoint};
 use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
-use weft_core::{
+use weft_contract::RegistryError;
+use weft_state::{
     diagnosis::fault::{FaultCode, FaultSubject},
     hosts,
     model::{EndpointId, NetworkId, NetworkRecord},
     tables::NETWORKS,
 };
-use weft_driver::RegistryError;
 use weft_store::{NetworkIntent, Store};
 use weft_transport::Stopped;
 

@@ -1,10 +1,10 @@
-//! Lets a driver check the [stale](weft_core::stale) endpoints of a network.
+//! Lets a driver check the [stale](weft_state::stale) endpoints of a network.
 
 use std::{collections::BTreeSet, convert::Infallible};
 
 use tokio::time::{Instant, sleep_until};
-use weft_core::{model::NetworkId, stale::CHECK_INTERVAL};
-use weft_driver::DriverError;
+use weft_contract::DriverError;
+use weft_state::{model::NetworkId, stale::CHECK_INTERVAL};
 use weft_transport::{RetryLog, Stopped};
 
 use super::{NetworkAttachments, ReadyDriver};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
-use weft_core::{
+use weft_state::{
     model::{NetworkId, NetworkRecord},
     tables::NETWORKS,
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::{
+use weft_state::{
     keys,
     model::{EndpointId, NetworkId, NetworkRecord, NodeId},
 };

@@ -1,7 +1,7 @@
 //! The reasons for a missing answer of a node.
 
 use weft_agent::members::removed::REMOVED_ANSWER;
-use weft_core::wire::codec::CodecError;
+use weft_state::wire::codec::CodecError;
 use weft_transport::streams::{CallRejection, StreamError};
 
 /// Why a node has not given the expected answer. The text continues a sentence about the node.

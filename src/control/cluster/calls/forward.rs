@@ -11,8 +11,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_agent::members::capabilities::remove_light_nodes;
-use weft_core::{model::NodeId, wire::codec};
 use weft_raft as raft;
+use weft_state::{model::NodeId, wire::codec};
 use weft_transport::{
     Handle, clock,
     streams::{CallRejection, Dialer, Service, StreamError},

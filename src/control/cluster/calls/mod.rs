@@ -20,7 +20,7 @@ use bincode::Decode;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use tokio::time::{Instant, timeout_at};
-use weft_core::{
+use weft_state::{
     model::{Name, NodeId},
     wire::codec,
 };

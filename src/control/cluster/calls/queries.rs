@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use weft_core::{
+use weft_state::{
     model::{NetworkId, NodeId},
     netdb::fingerprints::TableId,
     wire::codec,

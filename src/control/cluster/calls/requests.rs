@@ -6,11 +6,11 @@ use std::{
 };
 
 use bincode::{Decode, Encode};
-use weft_core::{
+use weft_contract::Options;
+use weft_state::{
     allocator::{ReceivedLog, WantedAddress},
     model::{Name, NetworkId, NodeId, Port, ServiceRecord, ServiceSpec},
 };
-use weft_driver::Options;
 
 use super::{bench::BenchRequest, error::AskError};
 use crate::ControllerError;
@@ -27,21 +27,21 @@ pub enum MemberRequest {
     /// Requests the list of trusted certificate authorities.
     Authorities,
     /// Asks the member to trust this version of the authorities and to renew its certificate. The answer is its
-    /// [state](weft_core::wire::ca_rotation::MemberTrust) afterwards.
+    /// [state](weft_state::wire::ca_rotation::MemberTrust) afterwards.
     Trust(u64),
     /// Asks the leader to replace the authority. The answer is a `CaRotationReply`.
     RotateCa {
         /// Whether to continue without members that do not answer.
         skips_unreachable: bool,
     },
-    /// Requests an address from the leases of the member. The answer is a [`TransferReply`](weft_core::allocator::TransferReply).
+    /// Requests an address from the leases of the member. The answer is a [`TransferReply`](weft_state::allocator::TransferReply).
     TransferAddress(AddressQuery),
     /// Asks whether options of a network are in effect on the member. The answer is an [`EffectAnswer`].
     NetworkOptions(OptionsQuery),
     /// A step of a benchmark. The answer is a `BenchReply` of the controller.
     Bench(BenchRequest),
     /// Asks the leader to compare its state with what this node has received. The answer is a [`VoterReply`] with a
-    /// [`StateComparison`](weft_core::allocator::StateComparison).
+    /// [`StateComparison`](weft_state::allocator::StateComparison).
     Compare(NodeId, ReceivedLog),
     /// Asks the member to forward a request. The answer is that of its recipient.
     Forward(ForwardedRequest),

@@ -4,7 +4,7 @@ use weft_agent::{
     members::MemberStore,
     tables::{EntryStore, Reply},
 };
-use weft_core::model::{
+use weft_state::model::{
     Key, Labels, Name, NetworkId, NetworkRecord, NodeId, TableEntry, TableName,
 };
 use weft_store::{EntryLifetime, EntryWrite, Store, StoreError, StoredValue};

@@ -9,7 +9,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use weft_core::{
+use weft_state::{
     allocator::AllocatorError,
     model::{ClusterId, Name, NetworkId},
     tables::MEMBERS,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_agent::tables::Applied;
-use weft_core::{
+use weft_state::{
     model::{NetworkId, NodeId},
     node::PropagationDelays,
 };

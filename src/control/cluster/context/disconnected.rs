@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use tokio::sync::watch;
-use weft_core::{diagnosis::fault::NodeFault, model::Instant};
+use weft_state::{diagnosis::fault::NodeFault, model::Instant};
 use weft_transport::clock::Clock;
 
 use super::faults::{FaultInputs, FaultSource, FoundFaults, known_faults, log_fault};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::{task::spawn_blocking, time::timeout};
-use weft_core::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
+use weft_state::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_store::{Store, StoreError};
 
 use super::faults::{FaultInputs, FaultReporter, FaultSource, FoundFaults};

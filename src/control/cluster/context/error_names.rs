@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use weft_agent::tables::not_attached_text;
-use weft_core::{
+use weft_contract::{DataplaneError, DriverError};
+use weft_state::{
     allocator::AllocatorError,
     front_end::FrontEnd,
     model::{EndpointId, Name, NetworkId},
 };
-use weft_driver::{DataplaneError, DriverError};
 
 use crate::{Context, ControllerError, error::allocator};
 

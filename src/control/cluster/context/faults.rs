@@ -13,7 +13,7 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_agent::Agent;
 pub use weft_agent::faults::Faults;
 pub use weft_agent::faults::{FaultInputs, FaultReporter, log_fault};
-use weft_core::diagnosis::fault::NodeFault;
+use weft_state::diagnosis::fault::NodeFault;
 
 use crate::ControllerError;
 
@@ -86,7 +86,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::{
+    use weft_state::{
         diagnosis::fault::{FaultCode, FaultSubject},
         node::NodeStats,
     };

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use tokio::{sync::oneshot, task::spawn_blocking};
 use weft_agent::operations::result_of;
-use weft_core::model::{EndpointId, EndpointRecord, Key, Name, NetworkId, TableName};
+use weft_state::model::{EndpointId, EndpointRecord, Key, Name, NetworkId, TableName};
 use weft_store::{EndpointIndex, Store, StoreError, StoredEndpoint};
 
 use crate::ControllerError;

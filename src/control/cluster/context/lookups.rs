@@ -6,12 +6,12 @@ use std::{
 };
 
 use weft_agent::members::capabilities;
-use weft_core::{
+use weft_contract::Joined;
+use weft_state::{
     model::{EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId},
     overlay::is_encrypted,
     tables::{ENDPOINTS, NETWORKS, Row},
 };
-use weft_driver::Joined;
 use weft_store::StoredEndpoint;
 
 use super::OVERLAY;

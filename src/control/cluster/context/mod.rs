@@ -21,14 +21,14 @@ use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_agent::{Agent, Defects};
-use weft_core::{
+use weft_contract::defects;
+use weft_raft::{ProposeError, Raft};
+use weft_state::{
     allocator::{Action, ActionResult, AllocatorError},
     diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
     wire::founding::Founding,
 };
-use weft_driver::defects;
-use weft_raft::{ProposeError, Raft};
 use weft_transport::{
     Handle,
     clock::{self, Clock},

@@ -12,7 +12,7 @@ use std::{
 use tokio::{sync::OwnedMutexGuard, time::Instant};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_agent::tables::EntryLocks;
-use weft_core::{
+use weft_state::{
     allocator::LeaseClient,
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{NetworkId, Prefix},

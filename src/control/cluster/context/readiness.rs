@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use weft_agent::readiness::WAIT_MAX;
-use weft_core::{
+use weft_state::{
     model::{Name, NetworkId, NetworkRecord},
     tables::NETWORKS,
 };
@@ -63,12 +63,9 @@ impl Context {
         deadline: Instant,
     ) -> Result<(), ControllerError> {
         if Instant::now() >= deadline {
-            let list = "the list of networks";
-            return Err(self
-                .agent
-                .readiness
-                .not_synced(NetworkId::CLUSTER, list)
-                .into());
+            let readiness = &self.agent.readiness;
+            let error = readiness.not_synced(NetworkId::CLUSTER, "the list of networks");
+            return Err(error.into());
         }
         // After the deadline, the caller looks once more.
         let changed = timeout_at(deadline, self.handle.until_progress(seen)).await;

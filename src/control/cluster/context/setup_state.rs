@@ -1,7 +1,7 @@
 //! The setup of a network on this node, with the cause of a delay. [`Setup`] is its form in the API, in which the cause is a text.
 
-use weft_core::model::{Name, driver_name};
-use weft_driver::{DriverError, RegistryError};
+use weft_contract::{DriverError, RegistryError};
+use weft_state::model::{Name, driver_name};
 
 use crate::{ControllerError, Setup};
 

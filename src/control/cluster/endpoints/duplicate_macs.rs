@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::FutureExt;
-use weft_core::{
+use weft_state::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Mac, NetworkRecord},
     tables::ENDPOINTS,

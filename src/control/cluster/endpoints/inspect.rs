@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use weft_core::{
+use weft_contract::{DataplaneView, Decoded, Driver};
+use weft_state::{
     model::{Name, NetworkRecord, TableEntry},
     netdb::EntryView,
     tables::ENDPOINTS,
 };
-use weft_driver::{DataplaneView, Decoded, Driver};
 use weft_store::StoredEndpoint;
 
 use super::{Endpoints, publish::entry_keys};

@@ -9,12 +9,12 @@ mod sandboxes;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use weft_core::{
+use weft_contract::{Driver, DriverError, Joined, Registry, RegistryError, Scope};
+use weft_state::{
     allocator::LeaseClient,
     model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
     tables::describes_endpoints,
 };
-use weft_driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope};
 use weft_store::StoredEndpoint;
 use weft_transport::Handle;
 

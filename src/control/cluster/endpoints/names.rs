@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_core::{
+use weft_state::{
     keys::SERVICE,
     model::{DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId},
     tables::{CONTAINER_LABELS, DNS_NAMES, NAMES},

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weft_core::{
+use weft_state::{
     keys::{self, CONTAINER_PORTS},
     model::{ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},

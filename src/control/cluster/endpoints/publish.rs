@@ -7,14 +7,14 @@ use weft_agent::tables::{
     pending_removals::{PendingRemovals, Place, remove_entry},
     temporary_entries::TemporaryEntries,
 };
-use weft_core::{
+use weft_contract::defects;
+use weft_state::{
     model::{EndpointId, EndpointRecord, Hlc, NetworkId, TableEntry, TableName},
     netdb::{PutMode, WriteError},
     tables::{
         ENDPOINTS, OVERLAY_PEERS, READINESS, describes_endpoints, has_reserved_prefix, is_reserved,
     },
 };
-use weft_driver::defects;
 use weft_store::{StoredEndpoint, WriteTimes};
 use weft_transport::{Handle, PutError, Stopped};
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::model::{EndpointId, NetworkRecord};
+use weft_state::model::{EndpointId, NetworkRecord};
 use weft_transport::{Backoff, RetryLog};
 
 use super::Endpoints;

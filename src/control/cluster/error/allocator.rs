@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use weft_core::{
+use weft_state::{
     allocator::AllocatorError,
     ipam::COOL_DOWN,
     model::{Name, NetworkId, NetworkRecord, NodeId, Subnet},
@@ -93,7 +93,7 @@ fn unusable(address: IpAddr, network: &NetworkRecord) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::model::Prefix;
+    use weft_state::model::Prefix;
 
     use super::*;
 

@@ -1,12 +1,12 @@
 //! Gives each error of an operation its code.
 
 use weft_agent::AgentError;
-use weft_core::{
+use weft_contract::{DataplaneError, DriverError, IpamError, RegistryError};
+use weft_state::{
     allocator::AllocatorError,
     ipam::PoolError,
     model::{LimitError, NodeId},
 };
-use weft_driver::{DataplaneError, DriverError, IpamError, RegistryError};
 use weft_transport::join::JoinRefusal;
 
 use super::{Code, ControllerError, Failure, ServiceError};
@@ -218,7 +218,7 @@ pub fn refusal_code(refusal: &JoinRefusal) -> Code {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::{model::NetworkId, netdb::WriteError};
+    use weft_state::{model::NetworkId, netdb::WriteError};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::model::{NodeId, printable};
+use weft_state::model::{NodeId, printable};
 
 macro_rules! codes {
     ($($(#[$doc:meta])+ $code:ident = $word:literal, $status:ident, $exit:ident;)*) => {

@@ -9,7 +9,7 @@ mod service;
 
 use std::net::IpAddr;
 
-use weft_core::phrases::ADDRESS_IN_USE;
+use weft_state::phrases::ADDRESS_IN_USE;
 
 pub use self::{
     codes::refusal_code,
@@ -18,14 +18,14 @@ pub use self::{
 };
 use weft_agent::AgentError;
 pub use weft_agent::OwnerNode;
-use weft_core::{
+use weft_contract::{DriverError, IpamError, RegistryError, SourceError};
+use weft_raft::ProposeError;
+use weft_state::{
     allocator::AllocatorError,
     ipam::{NoAddressReason, ReservedRange},
     model::{LabelError, LimitError, Name, NetworkId},
     netdb::WriteError,
 };
-use weft_driver::{DriverError, IpamError, RegistryError, SourceError};
-use weft_raft::ProposeError;
 use weft_store::StoreError;
 use weft_transport::{PutError, Stopped};
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use weft_core::{
+use weft_state::{
     model::{Name, Port, PortError, Prefix},
     phrases::{IN_USE_BY, NEEDS_KERNEL},
 };

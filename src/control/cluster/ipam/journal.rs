@@ -8,8 +8,8 @@
 
 use std::net::IpAddr;
 
-use weft_core::model::{NetworkId, NetworkRecord, Prefix};
-use weft_driver::{AddressRequest, DriverError, IpamDriver, IpamError, Pool};
+use weft_contract::{AddressRequest, DriverError, IpamDriver, IpamError, Pool};
+use weft_state::model::{NetworkId, NetworkRecord, Prefix};
 use weft_store::AddressIntent;
 
 use crate::{

@@ -10,16 +10,16 @@ pub mod journal;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use weft_core::{
+use weft_contract::{
+    AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest, Registry,
+    Scope, pick_pool,
+};
+use weft_state::{
     keys::{
         ALLOCATION_REASON, ALLOCATION_STAGE, IPAM, IPAM_AUXILIARY, IPAM_DRIVER, IPAM_OPTION,
         IPAM_POOL, IPAM_RANGE, IPAM_RESERVED, IPAM_SPACE,
     },
     model::{EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet},
-};
-use weft_driver::{
-    AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest, Registry,
-    Scope, pick_pool,
 };
 use weft_store::AddressIntent;
 use weft_transport::RetryLog;

@@ -12,7 +12,7 @@ use std::{
 use ipnet::IpNet;
 use tokio::time::sleep;
 use weft_agent::reachability::PeerReachability;
-use weft_core::{model::NodeId, paths::PairRoute};
+use weft_state::{model::NodeId, paths::PairRoute};
 use weft_transport::{Backoff, Handle, Stopped, host_address::host_addresses};
 
 use crate::context::local_store::LocalStore;

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use weft_agent::tables::pending_removals::{FIRST_RETRY, remove_entry};
-use weft_core::{
+use weft_raft::{Leadership, RaftHint};
+use weft_state::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{LeaderRecord, NetworkId, NodeId},
     netdb::RemovalReason,
     tables::LEADER,
 };
-use weft_raft::{Leadership, RaftHint};
 use weft_transport::{PutError, RowEvent, Stopped, clock::next_tick};
 
 use super::MemberDirectory;

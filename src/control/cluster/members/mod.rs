@@ -10,8 +10,8 @@ pub mod watch;
 use std::{collections::BTreeMap, sync::Arc};
 
 use weft_agent::members::{MemberWithHistory, Members};
-use weft_core::model::{LabelChange, Labels, Name, NodeId};
 use weft_raft::Raft;
+use weft_state::model::{LabelChange, Labels, Name, NodeId};
 use weft_transport::{Handle, MembershipView};
 
 use super::{

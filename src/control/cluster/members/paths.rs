@@ -1,4 +1,4 @@
-//! The [paths](weft_core::paths) to the members: this node's entry, and the faults.
+//! The [paths](weft_state::paths) to the members: this node's entry, and the faults.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,8 @@ use std::{
 
 use futures_util::FutureExt;
 use weft_agent::tables::pending_removals::{FIRST_RETRY, remove_entry};
-use weft_core::{
+use weft_contract::WIREGUARD_INTERFACE;
+use weft_state::{
     diagnosis::{
         Severity,
         fault::{FaultCode, FaultSubject, NodeFault},
@@ -17,7 +18,6 @@ use weft_core::{
     paths::{PathFault, PathKind, PathsRecord, PathsView},
     tables::{OVERLAY_PEERS, PATHS},
 };
-use weft_driver::WIREGUARD_INTERFACE;
 use weft_transport::{Handle, PutError, RetryLog, Stopped};
 
 use super::MemberDirectory;

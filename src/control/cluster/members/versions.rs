@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
-use weft_core::{
+use weft_state::{
     allocator::ACTIONS_VERSION,
     model::{Name, NodeId},
     tables::{CAPABILITIES, LABELS, PATHS},
@@ -18,7 +18,7 @@ const ZONE: &str = "zone";
 const MEMBERS_EVERY: Duration = Duration::from_millis(500);
 /// The version of actions that release 0.1.0 reads. It is assumed for voters that have been down since this node started.
 const OLDEST_ACTIONS: u8 = 4;
-/// Prefix of the capability with the newest supported version of [actions](weft_core::allocator::Action::version).
+/// Prefix of the capability with the newest supported version of [actions](weft_state::allocator::Action::version).
 const READS_ACTIONS: &str = "actions.";
 
 /// Returns the capability to read all actions of this version.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use weft_core::model::{Name, NodeId};
+use weft_state::model::{Name, NodeId};
 
 use crate::{ControllerError, MemberDirectory};
 

@@ -10,13 +10,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio_util::sync::CancellationToken;
-use weft_core::{
+use weft_contract::{DriverError, NetworkAllocator, Registry, RegistryError};
+use weft_raft::Raft;
+use weft_state::{
     allocator::Action,
     keys::{ALLOCATION_REASON, ALLOCATION_STAGE},
     model::{Name, NetworkId, NetworkRecord, driver_name},
 };
-use weft_driver::{DriverError, NetworkAllocator, Registry, RegistryError};
-use weft_raft::Raft;
 use weft_store::NetworkIntent;
 use weft_transport::{Backoff, Handle, RetryLog};
 

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::{
+use weft_state::{
     allocator::{Action, site_of},
     ipam::{AddressSpace, AddressSpaceName, DefaultPools, SubnetPool},
     model::{Family, Prefix},

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use weft_core::{
+use weft_contract::{DriverError, EncryptionView, Registry};
+use weft_state::{
     allocator::Action,
     model::{Name, NetworkId, NetworkRecord, NodeId, PeerRecord},
     overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted, wireguard_node},
     tables::{ENCRYPTION, NODES, OVERLAY_PEERS, Row, WIREGUARD},
 };
-use weft_driver::{DriverError, EncryptionView, Registry};
 use weft_store::NetworkIntent;
 use weft_transport::{Handle, Stopped};
 

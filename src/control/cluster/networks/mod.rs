@@ -12,7 +12,9 @@ pub mod usage;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::{Mutex, watch};
-use weft_core::{
+use weft_contract::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
+use weft_raft::Raft;
+use weft_state::{
     allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
     hosts,
     ipam::check_range,
@@ -21,8 +23,6 @@ use weft_core::{
     overlay::{TunnelSettings, is_encrypted},
     tables::{ENDPOINTS, SERVICES, is_reserved},
 };
-use weft_driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
-use weft_raft::Raft;
 use weft_transport::Handle;
 
 use super::{
@@ -133,7 +133,7 @@ impl Networks {
             .get(&request.driver, self.context.now())
             .await?;
         let mut options = request.options.clone();
-        options.retain(|name, _| !name.starts_with(weft_core::keys::IPAM_AUXILIARY));
+        options.retain(|name, _| !name.starts_with(weft_state::keys::IPAM_AUXILIARY));
         check_options(&options)?;
         driver.check_options(&options)?;
         if is_internal(&request.options)

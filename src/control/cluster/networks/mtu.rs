@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
-use weft_core::{
+use weft_contract::DriverError;
+use weft_state::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkRecord, NodeId},
     overlay::{MtuFit, Underlay, UnderlayRecord, is_encrypted, mtu_option},
     tables::UNDERLAYS,
 };
-use weft_driver::DriverError;
 use weft_transport::Handle;
 
 use crate::{

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use weft_core::model::{Name, NetworkRecord, driver_name};
-use weft_driver::PluginOrigin;
+use weft_contract::PluginOrigin;
+use weft_state::model::{Name, NetworkRecord, driver_name};
 
 use super::Networks;
 use crate::{ControllerError, CreateNetwork, context::setup_state::SetupState};

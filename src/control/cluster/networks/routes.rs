@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_core::{
+use weft_state::{
     allocator::AVOIDED_PREFIXES_MAX,
     ipam::AddressSpace,
     model::{NetworkId, NodeId, Prefix},

@@ -5,12 +5,12 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
-use weft_core::{
+use weft_contract::{DataplaneHealth, DriverError, Options};
+use weft_state::{
     allocator::{Action, AllocatorError},
     model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
     overlay::is_encrypted,
 };
-use weft_driver::{DataplaneHealth, DriverError, Options};
 use weft_transport::MemberView;
 
 use super::Networks;

@@ -9,7 +9,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::MissedTickBehavior;
-use weft_core::{
+use weft_state::{
     ipam::{AddressBlock, Utilisation},
     model::{BlockRecord, Name, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
     tables::BLOCKS,

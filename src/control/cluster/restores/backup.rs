@@ -3,14 +3,14 @@
 use anyhow::{Context, ensure};
 use bincode::{Decode, Encode};
 use tokio::time::{sleep, timeout};
-use weft_core::{
+use weft_raft::RaftBackup;
+use weft_state::{
     allocator::Allocator,
     membership::MemberUpdate,
     model::{ClusterId, Name, NodeId, UnixMillis},
     policy::any_active,
     wire::codec,
 };
-use weft_raft::RaftBackup;
 use weft_transport::{clock, trust::digest};
 
 use super::{CONFIRM_WITHIN, RETRY, Restores};

@@ -23,14 +23,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_agent::members::capabilities::remove_light_nodes;
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::{ReceivedLog, StateComparison},
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberStatus,
     model::{Hlc, LeaderRecord, NodeId, nearest_first},
     tables::{CAPABILITIES, CLAIMS, LEADER},
 };
-use weft_raft::Raft;
 use weft_store::Store;
 use weft_transport::{
     Backoff, Handle, RowEvent, Stopped, clock,

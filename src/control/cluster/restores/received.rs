@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::ReceivedLog,
     model::{Hlc, NetworkId, NodeId},
 };
-use weft_raft::Raft;
 use weft_store::Store;
 use weft_transport::{Stopped, clock};
 

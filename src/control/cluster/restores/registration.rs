@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use weft_core::allocator::{Action, AllocatorError};
+use weft_state::allocator::{Action, AllocatorError};
 use weft_transport::trust::{NodeKey, key_digest};
 
 use super::Restores;

@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use weft_core::{
+use weft_state::{
     allocator::Action,
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, NetworkRecord},

@@ -1,6 +1,6 @@
 //! Rotation of the cluster's certificate authority (CA) in a running cluster.
 //!
-//! [`ca_rotation`](weft_core::wire::ca_rotation) decides the steps. The leader executes them; after a failure, the next leader
+//! [`ca_rotation`](weft_state::wire::ca_rotation) decides the steps. The leader executes them; after a failure, the next leader
 //! continues. Members learn of a change from the cluster log or from the leader. They fetch the trusted authorities over TLS, from
 //! voters only, and then renew their certificates with the authority that signs.
 
@@ -18,7 +18,8 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use weft_core::{
+use weft_raft::{Leadership, Raft};
+use weft_state::{
     allocator::{Action, AllocatorError, Secret, TokenSecret},
     model::{Name, NodeId},
     wire::ca_rotation::{
@@ -26,7 +27,6 @@ use weft_core::{
         OtherAuthority,
     },
 };
-use weft_raft::{Leadership, Raft};
 use weft_transport::{
     Handle, Stopped, clock,
     streams::Tls,

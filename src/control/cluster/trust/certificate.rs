@@ -15,13 +15,13 @@ use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::{Action, Allocator},
     model::{NodeId, Now, UnixMillis},
     tables::LEADER,
     wire::renewal::{CertificateStatus, Renewal, RenewalAction, Validity},
 };
-use weft_raft::Raft;
 use weft_transport::{
     Handle, Stopped, clock,
     streams::Tls,

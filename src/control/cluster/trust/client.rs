@@ -6,7 +6,7 @@ use bincode::Decode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_agent::members::capabilities::remove_light_nodes;
-use weft_core::{model::NodeId, wire::codec};
+use weft_state::{model::NodeId, wire::codec};
 use weft_store::NodeIdentity;
 use weft_transport::{
     Handle, Stopped,

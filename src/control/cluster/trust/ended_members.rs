@@ -9,7 +9,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_core::model::NodeId;
+use weft_state::model::NodeId;
 
 /// How long a member is down before it is removed, if the leader reaches most members, or the host of that one.
 const REMOVED_AFTER: Duration = Duration::from_secs(30);

@@ -19,14 +19,14 @@ use tokio::{
     net::TcpStream,
     time::{Instant, timeout},
 };
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::Action,
     membership::MemberStatus,
     model::{CapabilitiesRecord, NodeId},
     node::MEMBERS_REQUEST,
     tables::{CAPABILITIES, MEMBERS},
 };
-use weft_raft::Raft;
 use weft_transport::{
     Handle, Stopped,
     clock::next_tick,

@@ -5,12 +5,12 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     model::{Name, NodeId},
     paths::PathKind,
     tables::NODES,
 };
-use weft_raft::Raft;
 use weft_transport::{
     Handle,
     join::{InviteError, JoinRefusal, invite},

@@ -6,8 +6,8 @@ use std::sync::PoisonError;
 
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::allocator::{Action, NodeAdmission};
 use weft_raft::Raft;
+use weft_state::allocator::{Action, NodeAdmission};
 
 use crate::{ControllerError, context::propose};
 

@@ -15,7 +15,8 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::{Action, AllocatorError, NodeAdmission},
     diagnosis::list,
     membership::MemberStatus,
@@ -25,7 +26,6 @@ use weft_core::{
     tables::{CAPABILITIES, WIREGUARD},
     wire::codec,
 };
-use weft_raft::Raft;
 use weft_transport::{
     Backoff, Handle, Stopped,
     join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},

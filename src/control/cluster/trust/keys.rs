@@ -1,6 +1,6 @@
 //! The keyring of datagram keys: rotated through Raft, and fetched by every node over TLS, from voters only.
 //!
-//! [`key_rotation`](weft_core::wire::key_rotation) decides the steps of a rotation. Gossip never carries keys: the cluster log
+//! [`key_rotation`](weft_state::wire::key_rotation) decides the steps of a rotation. Gossip never carries keys: the cluster log
 //! contains the version of the keyring, and a node with an older one asks a voter. Only voters answer, because they already have
 //! the key of the certificate authority. A voter proves its role with the authority's signature; a member that only claims to be a
 //! voter or leader cannot sign.
@@ -18,7 +18,8 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::{Action, ActionResult, Allocator, AllocatorError},
     model::{Name, NodeId},
     tables::KEYS,
@@ -27,7 +28,6 @@ use weft_core::{
         keyring::{ClusterKey, CommittedKeyring, KeyId},
     },
 };
-use weft_raft::Raft;
 use weft_transport::{
     Backoff, Handle, RowEvent, Stopped, clock,
     trust::{CaSigned, Statement, TrustError},

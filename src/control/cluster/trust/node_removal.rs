@@ -14,13 +14,13 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
-use weft_core::{
+use weft_raft::Raft;
+use weft_state::{
     allocator::{Action, NodeAdmission},
     model::{Name, NodeId},
     tables::{BLOCKS, CLAIMS, REMOVED},
     wire::key_rotation::KeyRotationGoal,
 };
-use weft_raft::Raft;
 use weft_store::Store;
 use weft_transport::{Backoff, Handle, Stopped};
 

@@ -1,6 +1,6 @@
 //! Reports connections that fail because two nodes disagree about the time.
 
-use weft_core::{
+use weft_state::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberStatus,
     model::NodeId,
@@ -46,7 +46,7 @@ fn time_dispute(called: &[NodeId], members: &[NamedMember]) -> NodeFault {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::diagnosis::Severity;
+    use weft_state::diagnosis::Severity;
 
     use super::*;
 

@@ -224,9 +224,9 @@ impl DriverSource for Source {
 }
 
 fn plugin() -> Arc<dyn Driver> {
-    Arc::new(crate::overlay::OverlayWithoutKernel::new(IpAddr::from([
-        192, 0, 2, 1,
-    ])))
+    Arc::new(crate::basic_overlay::OverlayWithoutKernel::new(
+        IpAddr::from([192, 0, 2, 1]),
+    ))
 }
 
 fn name(text: &str) -> Name {

@@ -6,12 +6,12 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use weft_core::model::{EndpointId, PortProtocol};
-use weft_dataplane::send_syn;
-use weft_rules::{
+use weft_core::{
     diagnosis::{Check, Finding},
+    model::{EndpointId, PortProtocol},
     policy::PolicySnapshot,
 };
+use weft_dataplane::send_syn;
 
 use super::{
     host::tcp,

@@ -15,11 +15,9 @@ use weft_cluster::{
     lacks_containers,
 };
 use weft_core::{
+    diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
     membership::MemberStatus,
     model::{EndpointId, EndpointRecord, Name, NetworkId, NodeId, Port},
-};
-use weft_rules::{
-    diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
     overlay::ProbeDepth,
 };
 use weft_transport::{

@@ -11,11 +11,13 @@ use std::{
 use futures_util::future::join_all;
 use rand::RngExt;
 use weft_cluster::{Context, ControllerError};
-use weft_core::model::NodeId;
-use weft_rules::diagnosis::{
-    Check,
-    cluster::{ClusterStatus, NodeReport, SilentMember},
-    failures::{self, ProbeFailure},
+use weft_core::{
+    diagnosis::{
+        Check,
+        cluster::{ClusterStatus, NodeReport, SilentMember},
+        failures::{self, ProbeFailure},
+    },
+    model::NodeId,
 };
 use weft_transport::clock::entropy;
 

@@ -2,7 +2,7 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 use weft_cluster::NodeArrivals;
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         evidence::PlaceReport,
         replicas::{EntryHashes, ReplicaSummary},

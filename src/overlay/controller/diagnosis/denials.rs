@@ -5,9 +5,9 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_cluster::{Context, ControllerError};
-use weft_core::model::NetworkId;
-use weft_rules::{
+use weft_core::{
     diagnosis::cluster::SilentMember,
+    model::NetworkId,
     policy::{NetworkDenials, NetworkPolicy},
 };
 

@@ -4,9 +4,11 @@ use std::{io, process::Stdio, time::Duration};
 
 use nix::errno::Errno;
 use tokio::{io::AsyncReadExt, process::Command, time::timeout};
-use weft_core::model::Family;
+use weft_core::{
+    diagnosis::firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
+    model::Family,
+};
 use weft_dataplane::Inspector;
-use weft_rules::diagnosis::firewall::{Firewall, FirewallOwner, IncomingPacket, Opening};
 
 /// Time limit for all rules if a status or another node waits for them. Such a node waits for at least 5 s.
 pub(super) const BRIEF_LIMIT: Duration = Duration::from_secs(3);

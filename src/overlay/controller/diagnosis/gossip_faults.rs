@@ -9,10 +9,12 @@ use weft_cluster::{
         faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
     },
 };
-use weft_core::model::Name;
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    model::Name,
+};
 use weft_dns::SandboxDns;
 use weft_driver::{DataplaneHealth, Registry};
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 use weft_transport::Handle;
 
 use super::{DaemonListeners, membership};

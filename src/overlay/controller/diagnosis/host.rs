@@ -17,21 +17,19 @@ use nix::sys::{
 use tokio::task::spawn_blocking;
 use weft_cluster::{Context, ControllerError, context::OVERLAY};
 use weft_core::{
-    membership::MemberStatus,
-    model::{Family, Name, NetworkRecord, NodeId, Port, PortProtocol},
-    paths::PairRoute,
-    tables::WIREGUARD,
-};
-use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
-use weft_driver::{Registry, TunnelRequest};
-use weft_rules::{
     diagnosis::{
         Check, Diagnosis,
         firewall::IncomingPacket,
         host::{DiskFacts, HostFacts, LimitedTable, TableUsage, link_finding},
     },
+    membership::MemberStatus,
+    model::{Family, Name, NetworkRecord, NodeId, Port, PortProtocol},
     overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted, wireguard_address},
+    paths::PairRoute,
+    tables::WIREGUARD,
 };
+use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
+use weft_driver::{Registry, TunnelRequest};
 use weft_store::Store;
 use weft_transport::{Handle, clock, host_address::is_own};
 

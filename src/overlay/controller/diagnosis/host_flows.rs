@@ -11,20 +11,18 @@ use serde::{Deserialize, Serialize};
 use tokio::{net::UdpSocket, time::timeout};
 use weft_cluster::{ControllerError, context::OVERLAY, networks::encryption};
 use weft_core::{
-    model::{Name, NodeId, Port},
-    paths::PairRoute,
-    tables::WIREGUARD,
-};
-use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
-use weft_rules::{
     diagnosis::{
         Check,
         evidence::{Cause, CauseKind, HostRole, INSIDE_WIREGUARD, PlaceKind},
         firewall::Opening,
         packets::PacketFilter,
     },
+    model::{Name, NodeId, Port},
     overlay::{ProbeDepth, WIREGUARD_PREFIX, wireguard_address},
+    paths::PairRoute,
+    tables::WIREGUARD,
 };
+use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
 use weft_transport::host_address::is_own;
 
 use super::{

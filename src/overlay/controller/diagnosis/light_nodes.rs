@@ -5,12 +5,15 @@ use std::time::Duration;
 use serde_json::json;
 use weft_agent::light::{LightFault, LightQuery, LightReplica};
 use weft_cluster::calls::AskError;
-use weft_core::{model::Name, wire::codec};
-use weft_rules::diagnosis::{
-    Diagnosis, Finding, Severity,
-    cluster::NodeReport,
-    fault::{FaultCode, FaultSubject},
-    replicas::{EntryHashes, ReplicaSummary},
+use weft_core::{
+    diagnosis::{
+        Diagnosis, Finding, Severity,
+        cluster::NodeReport,
+        fault::{FaultCode, FaultSubject},
+        replicas::{EntryHashes, ReplicaSummary},
+    },
+    model::Name,
+    wire::codec,
 };
 use weft_transport::{
     MemberView,

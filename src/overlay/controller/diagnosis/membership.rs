@@ -4,8 +4,12 @@ use std::net::SocketAddr;
 
 use weft_agent::faults::members::BorrowedNodeNames;
 use weft_cluster::NamedMember;
-use weft_core::{membership::MemberStatus, model::NodeId, paths::PathPlan};
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    membership::MemberStatus,
+    model::NodeId,
+    paths::PathPlan,
+};
 
 /// Returns the problem if members have addresses of the other family, and no tunnel leads to them. A member that is down counts only
 /// on a node that is alone, because it may be down for this reason.

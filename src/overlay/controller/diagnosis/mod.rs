@@ -1,4 +1,4 @@
-//! Gathers the facts for [`core::diagnosis`](weft_rules::diagnosis), on this node and from the others. It works only on request.
+//! Gathers the facts for [`core::diagnosis`](weft_core::diagnosis), on this node and from the others. It works only on request.
 
 mod arrivals;
 mod backends;

@@ -4,8 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::timeout;
 use weft_cluster::{BlockUsage, ControllerError, SubnetUsage, ipam::NetworkIpam};
-use weft_core::model::Name;
-use weft_rules::diagnosis::{Check, Finding, absence};
+use weft_core::{
+    diagnosis::{Check, Finding, absence},
+    model::Name,
+};
 
 use super::{calls::AskedMembers, node::NodeDoctor};
 use crate::StatusView;

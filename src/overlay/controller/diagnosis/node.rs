@@ -12,10 +12,7 @@ use serde::{Deserialize, Serialize};
 use weft_cluster::{
     Context, ControllerError, Networks, NodeHealth, PluginChecks, context::local_store::LocalStore,
 };
-use weft_core::model::{Name, NodeId};
-use weft_dataplane::Missing;
-use weft_raft::Raft;
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         Check, Diagnosis, Finding, Severity,
         absence::{self, AbsentMember},
@@ -23,8 +20,11 @@ use weft_rules::{
         failures::{self, ProbeFailure},
         quote,
     },
+    model::{Name, NodeId},
     overlay::{ProbeDepth, TunnelResult},
 };
+use weft_dataplane::Missing;
+use weft_raft::Raft;
 use weft_transport::{Handle, clock, streams::Tls};
 
 use super::{

@@ -13,17 +13,17 @@ use tokio::{
     time::{Instant, interval_at},
 };
 use weft_cluster::{Context, ControllerError, context::OVERLAY};
-use weft_core::model::{EndpointId, Family, Mac, NetworkId, NodeId, Port};
-use weft_dataplane::{Inspector, link_name};
-use weft_driver::Registry;
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         Check,
         evidence::{self, Cause, CauseKind, PlaceFacts, PlaceKind, PlaceReport, Untraced},
         packets::{self, PacketFilter},
     },
+    model::{EndpointId, Family, Mac, NetworkId, NodeId, Port},
     overlay::ComparedItem,
 };
+use weft_dataplane::{Inspector, link_name};
+use weft_driver::Registry;
 use weft_transport::{Handle, streams::Tls};
 
 use super::{

@@ -13,10 +13,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use weft_cluster::ControllerError;
-use weft_core::model::{Family, NetworkRecord, Port, PortProtocol};
-use weft_dataplane::{Inspector, OpenSandbox, Pinger};
-use weft_dns as dns;
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         Check, Finding,
         evidence::Cause,
@@ -24,8 +21,11 @@ use weft_rules::{
         packets::PacketHook,
         trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
     },
+    model::{Family, NetworkRecord, Port, PortProtocol},
     overlay::{ComparedItem, ProbeDepth, StateItemKind, TunnelSettings, is_encrypted},
 };
+use weft_dataplane::{Inspector, OpenSandbox, Pinger};
+use weft_dns as dns;
 
 use super::{
     firewall::{self, FirewallError},

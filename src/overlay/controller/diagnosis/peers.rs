@@ -5,8 +5,7 @@ use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
 use futures_util::future::join_all;
 use tokio::{net::TcpStream, time::timeout};
 use weft_cluster::Context;
-use weft_core::{model::NodeId, paths::TunnelPlan};
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         Check, Severity,
         absence::{AbsentMember, AddressAnswer},
@@ -14,7 +13,9 @@ use weft_rules::{
         failures::ProbeFailure,
         host::UNREACHABLE,
     },
+    model::NodeId,
     overlay::TunnelResult,
+    paths::TunnelPlan,
 };
 use weft_transport::{
     Handle,

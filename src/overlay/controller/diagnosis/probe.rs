@@ -9,16 +9,16 @@ use std::{
 
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
-use weft_core::model::{EndpointId, EndpointRecord, Family, Name, NetworkRecord, NodeId};
-use weft_dataplane::{Inspector, connect_from, ends_in_weft, send_syn, transfer};
-use weft_dns as dns;
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         Check,
         evidence::{Cause, CauseKind},
     },
+    model::{EndpointId, EndpointRecord, Family, Name, NetworkRecord, NodeId},
     overlay::{TunnelSettings, is_encrypted},
 };
+use weft_dataplane::{Inspector, connect_from, ends_in_weft, send_syn, transfer};
+use weft_dns as dns;
 
 use super::{
     calls::AskedMembers,

@@ -21,17 +21,17 @@ use tokio::{
 };
 use weft_cluster::{Context, ControllerError};
 use weft_core::{
+    diagnosis::{
+        Check, Diagnosis, Finding, Severity,
+        evidence::{CauseKind, HostRole},
+        failures::ProbeFailure,
+        firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
+        list,
+    },
     model::{Family, NetworkId, NodeId, Port, PortProtocol},
     paths::PairRoute,
 };
 use weft_dataplane::{Inspector, TransferServer, send_syn, transfer};
-use weft_rules::diagnosis::{
-    Check, Diagnosis, Finding, Severity,
-    evidence::{CauseKind, HostRole},
-    failures::ProbeFailure,
-    firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
-    list,
-};
 use weft_transport::{
     Handle,
     clock::entropy,

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use weft_cluster::ControllerError;
 use weft_core::{
+    diagnosis::{
+        Severity, failures, list,
+        trace::{StepResult, Trace, TraceStage, TraceStep},
+    },
     model::{NetworkRecord, Port, PortMapping, PortProtocol},
     tables::ENDPOINTS,
-};
-use weft_rules::diagnosis::{
-    Severity, failures, list,
-    trace::{StepResult, Trace, TraceStage, TraceStep},
 };
 
 use super::{

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use weft_core::model::Family;
+use weft_core::{
+    diagnosis::packets::{Passage, PassageEnd, TracedRule, counted_rules},
+    model::Family,
+};
 use weft_dataplane::Inspector;
-use weft_rules::diagnosis::packets::{Passage, PassageEnd, TracedRule, counted_rules};
 
 use super::firewall::run_words;
 

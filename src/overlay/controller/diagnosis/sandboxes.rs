@@ -20,18 +20,16 @@ use weft_cluster::{
     endpoints::properties::record,
 };
 use weft_core::{
-    keys::parse_boolean,
-    model::{EndpointId, Family, Name, NetworkId, NetworkRecord, PortProtocol},
-    tables::CONTAINER_LABELS,
-};
-use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
-use weft_rules::{
     diagnosis::{
         evidence::{ContainerInterface, ExpectedInterface},
         firewall::IncomingPacket,
     },
+    keys::parse_boolean,
+    model::{EndpointId, Family, Name, NetworkId, NetworkRecord, PortProtocol},
     services::labels,
+    tables::CONTAINER_LABELS,
 };
+use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
 use weft_store::StoredEndpoint;
 
 use super::{DiagnosisInputs, firewall, host::tcp};

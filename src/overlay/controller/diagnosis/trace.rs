@@ -7,24 +7,22 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_cluster::{Context, ControllerError, calls::AskError, context::local_store::LocalStore};
 use weft_core::{
-    model::{Name, NodeId, Port, PortProtocol},
-    paths::PathKind,
-    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
-    watch::EntryScope,
-};
-use weft_dns::SandboxDns;
-use weft_driver::Registry;
-use weft_rules::{
     diagnosis::trace::{
         Directory, EndFacts, EndQuery, KnownContainer, SourceError, StepResult, Trace, TracePlan,
         TraceStage, TraceStep, TracedPath,
     },
+    model::{Name, NodeId, Port, PortProtocol},
+    paths::PathKind,
     services::{
         claims::ServiceClaim,
         names::{AliasKind, EndpointNameIndex},
         reservations::is_reservation,
     },
+    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
+    watch::EntryScope,
 };
+use weft_dns::SandboxDns;
+use weft_driver::Registry;
 use weft_transport::Handle;
 
 use super::{

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::time::sleep;
 use weft_cluster::{Context, ControllerError, NodeHealth, feature::NetworkFeatures};
-use weft_rules::diagnosis::{
+use weft_core::diagnosis::{
     cluster::SilentMember,
     replicas::{self, Difference, EntryHashes, ReplicaSummary, Verification},
 };

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration}
 
 use tokio::time::sleep;
 use weft_cluster::context::OVERLAY;
-use weft_core::{model::NetworkRecord, tables::NETWORKS};
-use weft_dataplane::{Dataplane, TunnelGuard};
-use weft_rules::{
+use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject},
+    model::NetworkRecord,
     overlay::TunnelSettings,
+    tables::NETWORKS,
 };
+use weft_dataplane::{Dataplane, TunnelGuard};
 use weft_transport::{RowEvent, Stopped};
 
 use super::DriverReports;

@@ -8,10 +8,10 @@ use weft_agent::tables::pending_removals::FIRST_RETRY;
 use weft_cluster::context::entropy;
 use weft_core::{
     model::{NetworkId, NodeId},
+    overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret},
     tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
 };
-use weft_drivers::{Encryption, Overlay};
-use weft_rules::overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret};
+use weft_driver::{Encryption, Overlay};
 use weft_transport::{PutError, RowEvent, Stopped, clock};
 
 use super::DriverReports;

@@ -12,15 +12,13 @@ use weft_cluster::{
     },
 };
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkId, NodeId},
+    overlay::{Tunnel, TunnelFault, TunnelSettings},
     phrases::OF_NETWORK,
 };
 use weft_dataplane::WIREGUARD_INTERFACE;
 use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
-use weft_rules::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
-    overlay::{Tunnel, TunnelFault, TunnelSettings},
-};
 use weft_transport::{Stopped, clock::next_tick};
 
 use crate::{DriverReports, dataplane::DataplaneSlot, routes::HostRoutes};

@@ -17,20 +17,18 @@ use weft_cluster::{
     },
 };
 use weft_core::{
+    diagnosis::{
+        fault::{FaultCode, FaultSubject, NodeFault},
+        quote,
+    },
     keys::{self, KEYS},
     model::{
         ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
         printable,
     },
-};
-use weft_driver::bridge_options;
-use weft_rules::{
-    diagnosis::{
-        fault::{FaultCode, FaultSubject, NodeFault},
-        quote,
-    },
     services::labels,
 };
+use weft_driver::bridge_options;
 
 /// Maximum number of images that are remembered as logged. At the limit all are forgotten, and logged again.
 const IMAGES_MAX: usize = 1_024;

@@ -7,9 +7,9 @@ use weft_cluster::endpoints::{
 use weft_core::{
     keys::CONTAINER_PORTS,
     model::{ContainerLabels, NetworkRecord},
+    services::labels,
     tables::CONTAINER_LABELS,
 };
-use weft_rules::services::labels;
 use weft_store::StoredEndpoint;
 use weft_transport::clock;
 

@@ -12,8 +12,8 @@ use crate::IgnoredInput;
 use weft_core::{
     keys::{KeyError, is_of_runtime, is_of_weft, needs_network, unused_label},
     model::{ContainerLabels, Port},
+    services::{discovery::EXPOSED_PORT, labels::NETWORK},
 };
-use weft_rules::services::{discovery::EXPOSED_PORT, labels::NETWORK};
 
 /// Maximum size of a container's own labels, in bytes. Beyond it, only those of Weft and Compose count, and the status shows that.
 const OWN_BYTES_MAX: usize = 64 * 1024;

@@ -10,11 +10,11 @@ use weft_cluster::{
     context::faults::{FaultInputs, FaultSource, FoundFaults},
 };
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     keys::{REPLICAS, STATEFUL},
     model::{NetworkRecord, printable},
     tables::{CONTAINER_LABELS, ENDPOINTS},
 };
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_transport::Handle;
 
 pub(crate) struct SeparateVolumes {

@@ -1,8 +1,7 @@
 //! The options that a network of Docker or Podman has in addition to an existing network of Weft.
 
-use weft_core::keys;
+use weft_core::{keys, policy::is_policy_option};
 use weft_driver::{Options, bridge_options};
-use weft_rules::policy::is_policy_option;
 
 /// Returns the names of the restricting options, and `NAME=VALUE` for those of Weft. Another policy is refused at the creation.
 pub fn unapplied_options(added: &Options, is_internal: bool) -> Vec<String> {

@@ -15,16 +15,14 @@ use weft_cluster::{
     endpoints::properties::indexed_record,
 };
 use weft_core::{
-    keys::{self, KeyError, KeyPlace},
-    model::{ContainerLabels, NetworkId, NetworkRecord, printable},
-    tables::CONTAINER_LABELS,
-};
-use weft_rules::{
     diagnosis::{
         fault::{FaultCode, FaultSubject, NodeFault},
         label, quote,
     },
+    keys::{self, KeyError, KeyPlace},
+    model::{ContainerLabels, NetworkId, NetworkRecord, printable},
     policy::{AllowList, NetworkPolicy},
+    tables::CONTAINER_LABELS,
 };
 use weft_store::{EndpointIndex, StoredEndpoint};
 

@@ -14,11 +14,9 @@ use weft_core::{
     allocator::AllocatorError,
     keys,
     model::{NetworkId, NetworkRecord, Prefix},
-    tables::SERVICES,
-};
-use weft_rules::{
     policy::{self, NetworkPolicy},
     services::reservations::is_reservation,
+    tables::SERVICES,
 };
 use weft_transport::{Handle, MemberView};
 

@@ -17,17 +17,15 @@ use weft_cluster::{
     endpoints::properties,
 };
 use weft_core::{
-    model::{Name, NetworkRecord, PolicyRecord, printable},
-    tables::POLICY,
-};
-use weft_dataplane::SandboxInterface;
-use weft_rules::{
     diagnosis::{
         Severity,
         fault::{FaultCode, FaultSubject, NodeFault},
     },
+    model::{Name, NetworkRecord, PolicyRecord, printable},
     policy::{ALLOW, AllowList, NetworkPolicy, PolicySource},
+    tables::POLICY,
 };
+use weft_dataplane::SandboxInterface;
 
 use super::uplinks::{GuardedSandbox, UplinkGuard};
 

@@ -6,9 +6,9 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use weft_cluster::{ControllerError, ServiceError};
 use weft_core::{
     model::{EndpointId, Name, NetworkId, NetworkRecord},
+    policy::{DenialCounts, NetworkDenials},
     tables::CAPABILITIES,
 };
-use weft_rules::policy::{DenialCounts, NetworkDenials};
 use weft_transport::{Handle, Stopped};
 
 use super::{Policies, rules::PolicyRules};

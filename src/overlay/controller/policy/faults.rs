@@ -13,15 +13,13 @@ use weft_cluster::{
     endpoints::properties,
 };
 use weft_core::{
-    model::{EndpointId, EndpointRecord, NetworkRecord, PolicyRecord},
-    tables::POLICY,
-};
-use weft_rules::{
     diagnosis::{
         Severity,
         fault::{FaultCode, FaultSubject, NodeFault},
     },
+    model::{EndpointId, EndpointRecord, NetworkRecord, PolicyRecord},
     policy::{self, ALLOW, AllowList, MODE_OPTION, NetworkPolicy},
+    tables::POLICY,
 };
 
 use super::{Policies, bypasses::is_unrestricted, options::applies_policy};

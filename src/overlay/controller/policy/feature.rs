@@ -7,14 +7,12 @@ use weft_cluster::{
 };
 use weft_core::{
     model::{ContainerLabels, EndpointRecord, Name, NetworkId, NetworkRecord},
-    tables::{COMPOSE_SERVICES, POLICY},
-};
-use weft_driver::Options;
-use weft_rules::{
     overlay::ComparedItem,
     policy::{self, NetworkPolicy, PolicyMode, REVISION_OPTION},
     services::labels::compose_service,
+    tables::{COMPOSE_SERVICES, POLICY},
 };
+use weft_driver::Options;
 use weft_store::{Store, StoredEndpoint};
 
 use super::{Policies, options::check_syntax, rules};

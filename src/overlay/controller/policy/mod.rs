@@ -18,13 +18,11 @@ use tokio::{sync::watch, task::JoinSet};
 use weft_cluster::{Cluster, Context, ControllerError, context::local_store::LocalStore};
 use weft_core::{
     model::{NetworkId, NetworkRecord},
+    policy::{self, NetworkDenials, NetworkPolicy, PolicyListing, PolicyMode, PolicySnapshot},
     tables::{CAPABILITIES, CONTAINER_LABELS, SERVICES},
     watch::EntryScope,
 };
 use weft_dataplane::Dataplane;
-use weft_rules::policy::{
-    self, NetworkDenials, NetworkPolicy, PolicyListing, PolicyMode, PolicySnapshot,
-};
 use weft_store::Store;
 use weft_transport::Handle;
 

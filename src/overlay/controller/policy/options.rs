@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use weft_cluster::ControllerError;
-use weft_core::{model::Name, tables::CAPABILITIES};
+use weft_core::{
+    model::Name,
+    policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY},
+    tables::CAPABILITIES,
+};
 use weft_driver::{DriverError, Options};
-use weft_rules::policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY};
 
 use super::Policies;
 

@@ -4,11 +4,13 @@ use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
 use weft_cluster::{ControllerError, ServiceError, context::local_store::LocalStore};
-use weft_core::model::{CapabilitiesRecord, EndpointId, NetworkId, NetworkRecord, NodeId};
-use weft_dataplane::{Dataplane, KernelPolicy, PolicyLayout, defects};
-use weft_rules::policy::{
-    DenialCounts, DenialLog, ELEMENTS_MAX, NetworkDenials, NetworkPolicy, PolicyElements,
+use weft_core::{
+    model::{CapabilitiesRecord, EndpointId, NetworkId, NetworkRecord, NodeId},
+    policy::{
+        DenialCounts, DenialLog, ELEMENTS_MAX, NetworkDenials, NetworkPolicy, PolicyElements,
+    },
 };
+use weft_dataplane::{Dataplane, KernelPolicy, PolicyLayout, defects};
 use weft_store::Store;
 use weft_transport::{RowEvent, WatcherEvent, clock};
 

@@ -13,9 +13,11 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep_until},
 };
 use weft_cluster::{ControllerError, ServiceError, context::local_store::LocalStore};
-use weft_core::model::{EndpointId, EndpointRecord, NetworkId};
+use weft_core::{
+    model::{EndpointId, EndpointRecord, NetworkId},
+    policy::{NetworkPolicy, PolicyMode},
+};
 use weft_dataplane::{OpenSandbox, PortChanges, SandboxInterface, SandboxInterfaces, UplinkFilter};
-use weft_rules::policy::{NetworkPolicy, PolicyMode};
 use weft_store::{Store, StoredSandbox};
 
 use super::rules::COMPARE_EVERY;

@@ -22,8 +22,8 @@ use tokio::{
     time::sleep,
 };
 use weft_cluster::ServiceError;
+use weft_core::overlay::{ComparedItem, StateItemKind};
 use weft_dataplane::NamespaceFeature;
-use weft_rules::overlay::{ComparedItem, StateItemKind};
 use weft_transport::WatcherEvent;
 
 use self::entries::{EntryKnowledge, NetworkEntries};

@@ -20,9 +20,9 @@ use weft_cluster::{
     feature::NetworkFeatures,
 };
 use weft_core::{
-    hosts,
     model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     netdb::SyncState,
+    services::hosts,
 };
 use weft_dataplane::DnsServers;
 use weft_dns::SandboxDns;

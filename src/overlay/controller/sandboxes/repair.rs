@@ -11,10 +11,12 @@ use weft_cluster::{
     ControllerError, EndpointView,
     context::{OVERLAY, local_store::LocalStore},
 };
-use weft_core::model::{EndpointRecord, NetworkId, NetworkRecord};
+use weft_core::{
+    model::{EndpointRecord, NetworkId, NetworkRecord},
+    services::hosts::is_host,
+};
 use weft_dataplane::{Dataplane, DataplaneError, DnsServers, OpenSandbox, SandboxAttachment};
 use weft_driver::{Driver, DriverError, Joined, SandboxPlace};
-use weft_rules::services::hosts::is_host;
 use weft_transport::Stopped;
 
 use super::{

@@ -10,10 +10,12 @@ use std::{collections::BTreeSet, fs, path::Path};
 use weft_cluster::{
     ControllerError, context::local_store::LocalStore, endpoints::publish::created,
 };
-use weft_core::model::{EndpointId, EndpointRecord, NetworkId};
+use weft_core::{
+    model::{EndpointId, EndpointRecord, NetworkId},
+    overlay::LinkId,
+};
 use weft_dataplane::{Dataplane, DnsServers};
 use weft_dns::SandboxedPlace;
-use weft_rules::overlay::LinkId;
 use weft_store::{StoredEndpoint, StoredSandbox};
 
 use super::Sandboxes;

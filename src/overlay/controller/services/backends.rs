@@ -6,9 +6,9 @@ use tokio::time::{Instant, sleep};
 use weft_cluster::ControllerError;
 use weft_core::{
     model::{Name, NetworkRecord, NodeId, ServiceRecord},
+    services::{Backend, reservations::is_reservation},
     tables::SERVICES,
 };
-use weft_rules::services::{Backend, reservations::is_reservation};
 
 use super::{Service, ServiceBackend, Services, node_name};
 

@@ -11,13 +11,13 @@ use weft_cluster::{
 use weft_core::{
     allocator::ServiceChange,
     model::{Name, NetworkRecord, ServiceRecord, ServiceSpec},
+    services::{
+        claims::ServiceClaim,
+        labels::{self, LabelStep},
+        lower_case,
+        reservations::is_reservation,
+    },
     tables::{CONTAINER_LABELS, SERVICES},
-};
-use weft_rules::services::{
-    claims::ServiceClaim,
-    labels::{self, LabelStep},
-    lower_case,
-    reservations::is_reservation,
 };
 
 use super::{ServiceKey, Services};

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_cluster::ControllerError;
 use weft_core::{
     model::{ContainerLabels, EndpointId},
+    services::{choice::BackendDistance, discovery::LabelledEndpoint, labels},
     tables::{CONTAINER_LABELS, ENDPOINTS, READINESS, Row},
 };
-use weft_rules::services::{choice::BackendDistance, discovery::LabelledEndpoint, labels};
 
 use super::{Services, node_name};
 

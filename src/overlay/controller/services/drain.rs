@@ -4,9 +4,8 @@ use std::{collections::BTreeSet, io, net::IpAddr, path::Path, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use weft_cluster::{ControllerError, ServiceError, UpdateEndpoint};
-use weft_core::model::EndpointRecord;
+use weft_core::{model::EndpointRecord, services::BalancerEntry};
 use weft_dataplane::{Inspector, OpenSandbox};
-use weft_rules::services::BalancerEntry;
 
 use super::{DrainedEndpoint, Services, unsupported};
 

@@ -11,9 +11,11 @@ use weft_cluster::{
         requests::{EffectAnswer, EffectQuery, MemberRequest, NotInEffect, PortAnswer, PortQuery},
     },
 };
-use weft_core::model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord};
+use weft_core::{
+    model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord},
+    services::{hosts::HOSTS_OPTION, reservations::is_reservation},
+};
 use weft_raft::ProposeError;
-use weft_rules::services::{hosts::HOSTS_OPTION, reservations::is_reservation};
 use weft_transport::MemberView;
 
 use super::{Services, hosts::HostReport};

@@ -5,15 +5,15 @@ use weft_cluster::{
     ControllerError, UpdateNetwork, context::OVERLAY, extension::StepResult,
     feature::NetworkFeature,
 };
-use weft_core::model::{Labels, Name, NetworkId, NetworkRecord};
-use weft_driver::{DriverError, Options};
-use weft_rules::{
+use weft_core::{
+    model::{Labels, Name, NetworkId, NetworkRecord},
     overlay::ComparedItem,
     services::{
         hosts::{self, HOSTS_OPTION},
         labels::LABELS_OPTION,
     },
 };
+use weft_driver::{DriverError, Options};
 
 use super::Services;
 

@@ -9,18 +9,16 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 use weft_cluster::{ControllerError, ServiceError, endpoints::properties, lacks_containers};
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{ContainerLabels, EndpointId, Name, NetworkId, ServiceRecord, ServiceSpec},
     netdb::SyncState,
-    tables::{CONTAINER_LABELS, ENDPOINTS, Row, SERVICES},
-};
-use weft_rules::{
-    diagnosis::fault::{FaultCode, FaultSubject},
     services::{
         claims::{self, KEPT_FOR, ServiceClaim, ServiceOwner},
         discovery,
         labels::{self, LabelStep},
         reservations::is_reservation,
     },
+    tables::{CONTAINER_LABELS, ENDPOINTS, Row, SERVICES},
 };
 use weft_transport::{RowEvent, Stopped};
 

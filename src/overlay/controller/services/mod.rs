@@ -36,6 +36,8 @@ use weft_core::{
         Name, NetworkId, NetworkRecord, NodeId, Port, PortError, PortProtocol, ServiceRecord,
         ServiceSpec,
     },
+    overlay::{ComparedItem, TunnelSettings},
+    services::{lower_case, ports::PortPolicy, reservations::is_reservation},
     tables::SERVICES,
     watch::EntryScope,
 };
@@ -43,10 +45,6 @@ use weft_dataplane::{Dataplane, KernelBalancer, OpenSandbox};
 use weft_dns::InstalledRoutes;
 use weft_ports::ProcessPlace;
 use weft_raft::Raft;
-use weft_rules::{
-    overlay::{ComparedItem, TunnelSettings},
-    services::{lower_case, ports::PortPolicy, reservations::is_reservation},
-};
 use weft_transport::Handle;
 
 use self::{
@@ -134,13 +132,8 @@ impl KernelAccess {
 
 impl Services {
     pub(super) fn new(cluster: &Cluster, guard: &HostGuard, dataplane: &DataplaneSlot) -> Self {
-        let Cluster {
-            parts,
-            context,
-            members,
-            endpoints,
-            ..
-        } = cluster;
+        let (parts, context) = (&cluster.parts, &cluster.context);
+        let (members, endpoints) = (&cluster.members, &cluster.endpoints);
         let store = LocalStore::new(&parts.store);
         let kernel = KernelAccess {
             handle: parts.handle.in_scope(EntryScope::WithStale),
@@ -173,7 +166,7 @@ impl Services {
     /// Lets this node program the kernel. Must be called before the controller runs.
     #[doc(hidden)]
     pub fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
-        self.kernel.dataplane.set(dataplane);
+        self.kernel.dataplane.get_or_init(|| dataplane);
         self.kernel.dns_ttl.get_or_init(|| dns_ttl);
     }
 

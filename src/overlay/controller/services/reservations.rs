@@ -6,11 +6,11 @@ use tokio::time::Instant;
 use weft_cluster::ControllerError;
 use weft_core::{
     model::{Name, NetworkRecord, ServiceRecord, ServiceSpec},
+    services::{
+        lower_case,
+        reservations::{self, RESERVED_FOR, is_reservation, reservation},
+    },
     tables::SERVICES,
-};
-use weft_rules::services::{
-    lower_case,
-    reservations::{self, RESERVED_FOR, is_reservation, reservation},
 };
 
 use super::{ServiceKey, Services, define::change_of};

@@ -2,7 +2,7 @@
 
 use tempfile::tempdir;
 use weft_cluster::Faults;
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
+use weft_core::diagnosis::fault::{FaultCode, FaultSubject};
 
 use super::cluster::{Spy, TestCluster};
 

@@ -6,12 +6,16 @@ use serde_json::json;
 use tempfile::{TempDir, tempdir};
 use tokio::time;
 use weft_cluster::{CreateNetwork, SubnetRequest, UpdateEndpoint};
-use weft_core::{keys::SERVICE, model::Prefix, tables::SERVICES};
-use weft_driver::{Agreed, Origin};
-use weft_rules::services::{
-    claims::KEPT_FOR,
-    reservations::{RESERVED_FOR, is_reservation},
+use weft_core::{
+    keys::SERVICE,
+    model::Prefix,
+    services::{
+        claims::KEPT_FOR,
+        reservations::{RESERVED_FOR, is_reservation},
+    },
+    tables::SERVICES,
 };
+use weft_driver::{Agreed, Origin};
 
 use super::cluster::{Node, Spy, TestCluster, name};
 

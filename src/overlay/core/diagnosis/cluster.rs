@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-pub use weft_core::diagnosis::NodeReport;
+pub use weft_state::diagnosis::NodeReport;
 
 use super::{Check, Finding, list};
 use crate::{

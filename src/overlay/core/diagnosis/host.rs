@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 
-pub use weft_core::diagnosis::UNREACHABLE;
+pub use weft_state::diagnosis::UNREACHABLE;
 
 use super::{
     Check, Finding,

@@ -16,8 +16,8 @@ pub mod packets;
 pub mod replicas;
 pub mod trace;
 
-pub use weft_core::diagnosis::{
+pub use weft_state::diagnosis::{
     Check, Diagnosis, Finding, Severity, SkippedCheck, label, list, quote,
 };
 #[doc(hidden)]
-pub use weft_core::diagnosis::{DEPENDENT, fault};
+pub use weft_state::diagnosis::{DEPENDENT, fault};

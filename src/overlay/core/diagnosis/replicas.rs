@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-pub use weft_core::diagnosis::ReplicaSummary;
+pub use weft_state::diagnosis::ReplicaSummary;
 
 use super::cluster::SilentMember;
 use crate::model::{Name, NodeId, TableName};
@@ -83,9 +83,8 @@ pub fn differing_entries<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::NetworkId;
     use crate::{
-        model::{Hlc, Key, Value},
+        model::{Hlc, Key, NetworkId, Value},
         netdb::EntryView,
     };
 

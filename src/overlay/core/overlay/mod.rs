@@ -28,7 +28,7 @@ pub use dataplane_state::{DataplaneState, Link, LinkId, VtepAllowlist};
 pub use probe_message::{ProbeKind, ProbeMessage};
 pub use tunnel_measurement::TunnelMeasurement;
 pub use tunnel_probes::{Probe, TunnelProbes};
-pub use weft_core::overlay::*;
+pub use weft_state::overlay::*;
 
 use self::changes::{ChangedEndpoints, Usage, destinations};
 use super::model::{EndpointId, Mac, PeerRecord, Prefix, Subnet, Vni, Vtep};

@@ -22,7 +22,7 @@ mod verdict;
 #[cfg(test)]
 mod tests;
 
-pub use weft_core::policy::{POLICY_CAPABILITY, PolicyMode, any_active};
+pub use weft_state::policy::{POLICY_CAPABILITY, PolicyMode, any_active};
 
 pub use self::{
     denials::{DENIED_FLOWS_MAX, Denial, DenialCounts, DenialLog, DeniedFlow, NetworkDenials},

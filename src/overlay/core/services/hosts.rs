@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-pub use weft_core::hosts::{endpoint, is_host};
+pub use weft_state::hosts::{endpoint, is_host};
 
 use crate::{
     keys,

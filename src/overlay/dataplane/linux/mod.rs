@@ -35,7 +35,7 @@ use tokio::{
     task::JoinSet,
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_rules::overlay::{DataplaneState, Link, LinkId, Underlay};
+use weft_core::overlay::{DataplaneState, Link, LinkId, Underlay};
 
 use self::{
     host::{host_limits, host_rules, kernel_features},

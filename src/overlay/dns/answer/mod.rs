@@ -10,8 +10,7 @@ use hickory_proto::{
     },
     serialize::binary::{BinDecodable, BinDecoder, BinEncodable},
 };
-use weft_core::model::EndpointId;
-use weft_rules::services::names::DOMAIN;
+use weft_core::{model::EndpointId, services::names::DOMAIN};
 
 use super::{
     DnsClient, NameTable, Resolvers, Rotation,

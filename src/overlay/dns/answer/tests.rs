@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use hickory_proto::rr::rdata::NULL;
 use proptest::prelude::*;
-use weft_core::model::{
-    EndpointId, EndpointRecord, Name as EndpointName, NetworkId, NetworkRecord, Prefix, Subnet,
+use weft_core::{
+    model::{
+        EndpointId, EndpointRecord, Name as EndpointName, NetworkId, NetworkRecord, Prefix, Subnet,
+    },
+    services::names::AliasKind,
 };
-use weft_rules::services::names::AliasKind;
 
 use super::*;
 use crate::table::Aliases;

@@ -13,10 +13,10 @@ use weft_core::{
         ContainerLabels, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
         NetworkRecord, NodeId, ReadinessRecord, ServiceRecord,
     },
+    services::{claims::ServiceClaim, names::AliasKind, reservations::is_reservation},
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, READINESS, Row, SERVICES},
     watch::EntryScope,
 };
-use weft_rules::services::{claims::ServiceClaim, names::AliasKind, reservations::is_reservation};
 use weft_transport::{Handle, RowEvent, Stopped, TableWatcher};
 
 use self::pending::PendingEndpoints;

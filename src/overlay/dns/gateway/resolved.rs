@@ -9,9 +9,8 @@ use std::{
 };
 
 use tokio::{net::UnixStream, process::Command, time::timeout};
-use weft_core::model::Name;
+use weft_core::{model::Name, services::names::DOMAIN};
 use weft_dataplane::OpenSandbox;
-use weft_rules::services::names::DOMAIN;
 
 const SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 /// Time limit of each command.

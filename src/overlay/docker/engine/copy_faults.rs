@@ -1,8 +1,10 @@
 //! The texts about copies in `weft status`.
 
 use weft_controller::PROJECT_LABEL;
-use weft_core::model::{NetworkRecord, is_internal, printable};
-use weft_rules::diagnosis::quote;
+use weft_core::{
+    diagnosis::quote,
+    model::{NetworkRecord, is_internal, printable},
+};
 
 use super::{copy_decision::CopyFault, network_lists::NetworkLists, removals::HASH_LABEL};
 use crate::definition::{NETWORK_OPTION, NetworkDefinition, project_of};

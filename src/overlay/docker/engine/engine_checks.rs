@@ -6,9 +6,9 @@ use serde::Deserialize;
 use weft_core::{
     allocator::VNI_FIRST,
     model::{NetworkRecord, Vni},
+    overlay::TunnelSettings,
 };
 use weft_plugin::null_as_default;
-use weft_rules::overlay::TunnelSettings;
 
 use super::{bridge_pools::BridgePool, listing::EngineNetwork};
 

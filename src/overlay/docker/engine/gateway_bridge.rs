@@ -8,8 +8,7 @@ use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Value, json};
 use weft_controller::Controller;
-use weft_core::model::Prefix;
-use weft_rules::diagnosis::list;
+use weft_core::{diagnosis::list, model::Prefix};
 
 use super::{
     ReconcileError,

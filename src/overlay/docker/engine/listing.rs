@@ -19,10 +19,10 @@ use weft_controller::{
 use weft_core::{
     keys::{self, KeyError},
     model::{ContainerLabels, EndpointId, Prefix},
+    services::labels::mark_stateful,
 };
 use weft_dns::Bridge;
 use weft_plugin::null_as_default;
-use weft_rules::services::labels::mark_stateful;
 
 use super::{
     endpoint_id,

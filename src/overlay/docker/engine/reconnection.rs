@@ -4,9 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
-use weft_core::model::printable;
+use weft_core::{diagnosis::quote, model::printable};
 use weft_plugin::{CallError, Client};
-use weft_rules::diagnosis::quote;
 
 use super::{
     ContainerFiles,

@@ -1,10 +1,10 @@
 //! The tables of the cluster scope that the overlay driver follows: the underlays and WireGuard keys of other nodes.
 
+use weft_contract::{ObjectType, TableEvent, TableInterest};
 use weft_core::{
     model::NodeId,
     tables::{Table, TableRecord, UNDERLAYS, WIREGUARD},
 };
-use weft_driver::{ObjectType, TableEvent, TableInterest};
 
 use super::Overlay;
 

@@ -15,15 +15,13 @@ use tokio::{
     sync::{Mutex, Notify, watch},
     time::{Instant, sleep, timeout},
 };
+use weft_contract::EncryptionView;
 use weft_core::{
     model::{NetworkId, NodeId},
+    overlay::{Underlay, WireguardKeys, WireguardPeers, WireguardRecord, WireguardSecret},
     paths::TunnelPlan,
 };
 use weft_dataplane::WireguardInterface;
-use weft_driver::EncryptionView;
-use weft_rules::overlay::{
-    Underlay, WireguardKeys, WireguardPeers, WireguardRecord, WireguardSecret,
-};
 
 use super::{missed_rotation::RecentRotations, repair::DEBOUNCE};
 

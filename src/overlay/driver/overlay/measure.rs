@@ -7,10 +7,12 @@ use std::{
 };
 
 use tokio::{sync::watch, time::timeout};
-use weft_core::model::{Instant, NodeId};
-use weft_driver::TunnelRequest;
-use weft_rules::overlay::{
-    Probe, ProbeDepth, ProbeKind, ProbeMessage, Tunnel, TunnelMeasurement, TunnelResult,
+use weft_contract::TunnelRequest;
+use weft_core::{
+    model::{Instant, NodeId},
+    overlay::{
+        Probe, ProbeDepth, ProbeKind, ProbeMessage, Tunnel, TunnelMeasurement, TunnelResult,
+    },
 };
 
 use super::Overlay;

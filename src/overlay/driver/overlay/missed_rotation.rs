@@ -9,9 +9,9 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_core::model::NodeId;
-use weft_rules::overlay::{
-    PeerChange, PeerConfig, PeerStatus, WireguardPublicKey, wireguard_address,
+use weft_core::{
+    model::NodeId,
+    overlay::{PeerChange, PeerConfig, PeerStatus, WireguardPublicKey, wireguard_address},
 };
 
 /// The time in which a stopped daemon is detected, and in which all running ones rotate.
@@ -81,7 +81,7 @@ impl RecentRotations {
 
 #[cfg(test)]
 mod tests {
-    use weft_rules::overlay::WireguardSecret;
+    use weft_core::overlay::WireguardSecret;
 
     use super::*;
 

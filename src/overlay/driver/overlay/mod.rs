@@ -30,25 +30,25 @@ use futures_util::{
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_contract::{
+    Capability, DataplaneHealth, DataplaneView, DataplaneWarning, Driver, DriverError,
+    EncryptionView, Joined, ReconcileCause, SandboxPlace, Scope, TableEvent, TableInterest,
+    TunnelRequest,
+    basic_overlay::{
+        addresses_of, cannot_encrypt, check_names, check_subnets, interest, joined, settings,
+    },
+};
 use weft_core::{
     model::{
         EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, Prefix, TableName, Value,
+    },
+    overlay::{
+        self, DataplaneState, LocalEndpoint, TunnelResult, Underlay, is_encrypted, set_encrypted,
     },
     tables::{OVERLAY_PEERS, TableKey},
     watch::EntryScope,
 };
 use weft_dataplane::{Dataplane, DataplaneError, reconcile, steps};
-use weft_driver::{
-    Capability, DataplaneHealth, DataplaneView, DataplaneWarning, Driver, DriverError,
-    EncryptionView, Joined, ReconcileCause, SandboxPlace, Scope, TableEvent, TableInterest,
-    TunnelRequest,
-    overlay::{
-        addresses_of, cannot_encrypt, check_names, check_subnets, interest, joined, settings,
-    },
-};
-use weft_rules::overlay::{
-    self, DataplaneState, LocalEndpoint, TunnelResult, Underlay, is_encrypted, set_encrypted,
-};
 
 use self::{
     network::OverlayNetwork,

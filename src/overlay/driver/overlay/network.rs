@@ -11,12 +11,14 @@ use tokio::{
     time::Instant,
 };
 use tracing_mutex::stdsync::RwLock;
-use weft_core::model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Subnet};
+use weft_contract::{DataplaneView, DriverError, Options, ReconcileCause, Reconciled};
+use weft_core::{
+    model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Subnet},
+    overlay::{self, DataplaneState, LinkId, StateChange, mtu_option},
+};
 use weft_dataplane::{
     Dataplane, DataplaneError, SandboxAttachment, reconcile_with, sandbox_exists, steps,
 };
-use weft_driver::{DataplaneView, DriverError, Options, ReconcileCause, Reconciled};
-use weft_rules::overlay::{self, DataplaneState, LinkId, StateChange, mtu_option};
 
 use super::{
     sandboxes::Sandboxes,

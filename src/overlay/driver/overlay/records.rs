@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
+use weft_contract::TableEvent;
 use weft_core::{
     model::{NodeId, PeerRecord, Value},
+    overlay::{PeerError, check_peer, wireguard_node},
     tables::{OVERLAY_PEERS, RowError},
 };
-use weft_driver::TableEvent;
-use weft_rules::overlay::{PeerError, check_peer, wireguard_node};
 
 use super::network::OverlayNetworkState;
 

@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
+use weft_contract::{ReconcileCause, basic_overlay::settings};
 use weft_core::{
     model::{NetworkId, NodeId, Vtep},
+    overlay::Underlay,
     paths::{PairRoute, TunnelPlan},
 };
 use weft_dataplane::DataplaneError;
-use weft_driver::{ReconcileCause, overlay::settings};
-use weft_rules::overlay::Underlay;
 
 use super::Overlay;
 

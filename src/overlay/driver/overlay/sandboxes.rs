@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_core::model::EndpointId;
+use weft_core::{
+    model::EndpointId,
+    overlay::{DataplaneState, LinkId},
+};
 use weft_dataplane::SandboxAttachment;
-use weft_rules::overlay::{DataplaneState, LinkId};
 
 /// The sandbox of each endpoint.
 #[derive(Debug, Default)]
@@ -85,9 +87,8 @@ impl Sandboxes {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::model::Mac;
+    use weft_core::{model::Mac, overlay::Link};
     use weft_dataplane::{Placement, SandboxId};
-    use weft_rules::overlay::Link;
 
     use super::*;
 

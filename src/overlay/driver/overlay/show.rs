@@ -1,9 +1,11 @@
 //! JSON summary of a network for `weft network inspect`.
 
 use serde_json::json;
-use weft_core::model::PeerRecord;
-use weft_driver::DataplaneView;
-use weft_rules::overlay::{self, DataplaneState};
+use weft_contract::DataplaneView;
+use weft_core::{
+    model::PeerRecord,
+    overlay::{self, DataplaneState},
+};
 
 pub(super) fn peers(
     overlay: &overlay::OverlayState,

@@ -9,10 +9,10 @@ use std::{
 use futures_util::FutureExt;
 use weft_core::{
     model::{Mac, Name, NodeId, PeerRecord, Subnet, Vni, Vtep},
+    overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord},
     wire::codec,
 };
 use weft_dataplane::{DataplaneError, Memory, Placement, SandboxAttachment, SandboxId, Step};
-use weft_rules::overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord};
 
 use super::*;
 
@@ -456,10 +456,10 @@ async fn update_sets_the_mtu_and_its_removal_restores_that_of_the_underlay() {
 async fn driver_without_support_for_updates_rejects_them() {
     let changed = network_with(&[("mtu", "1400")]);
 
-    let checked = weft_driver::Null
+    let checked = weft_contract::Null
         .check_update(&network(), &changed.options)
         .await;
-    let applied = weft_driver::Null.update_network(&changed).await;
+    let applied = weft_contract::Null.update_network(&changed).await;
 
     assert!(matches!(checked, Err(DriverError::Option { .. })));
     assert!(matches!(applied, Err(DriverError::Refused { .. })));
@@ -479,8 +479,8 @@ async fn update_that_the_network_cannot_follow_is_rejected() {
         before.subnets[0].gateway = "fd00::1".parse().unwrap();
         let checked = driver.check_update(&before, &after).await;
         let checked = checked.and_then(|()| {
-            weft_driver::NetworkAllocator::check_update(
-                &weft_driver::Agreed::OVERLAY,
+            weft_contract::NetworkAllocator::check_update(
+                &weft_contract::Agreed::OVERLAY,
                 &before,
                 &after,
             )

@@ -9,13 +9,15 @@ use std::{
 
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing_mutex::stdsync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
-use weft_core::model::{self, NetworkId, NodeId, Vni, Vtep};
-use weft_dataplane::ProbePath;
-use weft_rules::overlay::{
-    DataplaneState, Link, LinkId, PacketSize, Probe, ProbeKey, ProbeKind, ProbeMessage, Tunnel,
-    TunnelFault, TunnelProbes, TunnelSettings, Underlay, UnderlayRecord, wireguard_address,
-    wireguard_node,
+use weft_core::{
+    model::{self, NetworkId, NodeId, Vni, Vtep},
+    overlay::{
+        DataplaneState, Link, LinkId, PacketSize, Probe, ProbeKey, ProbeKind, ProbeMessage, Tunnel,
+        TunnelFault, TunnelProbes, TunnelSettings, Underlay, UnderlayRecord, wireguard_address,
+        wireguard_node,
+    },
 };
+use weft_dataplane::ProbePath;
 
 use super::{Encryption, Overlay};
 

@@ -1,11 +1,13 @@
 //! Changes of the options of a running overlay network: its MTU and its encryption.
 
-use weft_core::model::NetworkRecord;
-use weft_driver::{
+use weft_contract::{
     DriverError, Options, ReconcileCause,
-    overlay::{check_changes, settings},
+    basic_overlay::{check_changes, settings},
 };
-use weft_rules::overlay::{MtuFit, Underlay, is_encrypted, mtu_option};
+use weft_core::{
+    model::NetworkRecord,
+    overlay::{MtuFit, Underlay, is_encrypted, mtu_option},
+};
 
 use super::Overlay;
 

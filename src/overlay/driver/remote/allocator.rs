@@ -10,12 +10,12 @@ use std::{
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_contract::{ALLOCATED, Allocation, DriverError, NetworkAllocator, Options, reject_change};
 use weft_core::{
     keys,
     model::{NetworkId, NetworkRecord},
     phrases::OTHER_OPTIONS,
 };
-use weft_driver::{ALLOCATED, Allocation, DriverError, NetworkAllocator, Options, reject_change};
 use weft_plugin::CallError;
 
 use super::{

@@ -1,11 +1,11 @@
 //! The capability `ClusterTables`: the plugin receives tables about the other nodes, with keys as text and values as JSON.
 
 use serde_json::json;
+use weft_contract::{ObjectType, TableEvent, TableInterest};
 use weft_core::{
     model::{Key, TableName, Value},
     tables::{LABELS, NODES, ROUTES, UNDERLAYS},
 };
-use weft_driver::{ObjectType, TableEvent, TableInterest};
 
 /// The tables that a plugin can request. The key of each is a node.
 const OFFERED: [&str; 4] = [

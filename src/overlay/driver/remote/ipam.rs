@@ -15,10 +15,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_core::model::{Name, Prefix};
-use weft_driver::{
+use weft_contract::{
     AddressRequest, IpamCapability, IpamDriver, IpamError, Pool, PoolRequest, Spaces,
 };
+use weft_core::model::{Name, Prefix};
 use weft_plugin::{CallError, Client};
 
 use super::{link::PluginSession, message::EmptyReply, reply_error::ReplyError};

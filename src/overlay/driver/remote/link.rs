@@ -14,8 +14,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_contract::DriverError;
 use weft_core::model::{Name, driver_name, printable};
-use weft_driver::DriverError;
 use weft_plugin::{CallError, Client, SocketIdentity};
 
 use super::{

@@ -9,13 +9,13 @@ use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weft_contract::NodePlace;
 use weft_core::{
     keys::{IPAM, IPAM_AUXILIARY, IPAM_SPACE},
     model::{
         EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Prefix, Subnet, is_internal,
     },
 };
-use weft_driver::NodePlace;
 
 use super::reply_error::ReplyError;
 

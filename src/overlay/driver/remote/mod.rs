@@ -39,6 +39,10 @@ pub use ipam::RemoteIpam;
 pub use link::means_already_exists;
 pub use plugins::Plugins;
 
+use weft_contract::{
+    Capability, Decoded, Driver, DriverError, EventBatch, Joined, NetworkAllocator, NodePlace,
+    Position, Progress, SandboxPlace, Scope, SourceLookup, TableEvent, TableInterest,
+};
 use weft_core::{
     model::{
         EndpointId, EndpointRecord, Key, Mac, Name, NetworkId, NetworkRecord, NodeId, Prefix,
@@ -47,10 +51,6 @@ use weft_core::{
     watch::EntryScope,
 };
 use weft_dataplane::{Dataplane, Memory};
-use weft_driver::{
-    Capability, Decoded, Driver, DriverError, EventBatch, Joined, NetworkAllocator, NodePlace,
-    Position, Progress, SandboxPlace, Scope, SourceLookup, TableEvent, TableInterest,
-};
 use weft_plugin::{CallError, Client};
 
 use self::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_driver::{DriverError, NodePlace};
+use weft_contract::{DriverError, NodePlace};
 use weft_plugin::CallError;
 
 use super::{

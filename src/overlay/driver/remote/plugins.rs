@@ -7,9 +7,9 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tracing_mutex::stdsync::Mutex;
+use weft_contract::{DriverSource, IpamDriver, RegistryKind, SourceError, SourceLookup};
 use weft_core::model::{Name, driver_name, printable};
 use weft_dataplane::Dataplane;
-use weft_driver::{DriverSource, IpamDriver, RegistryKind, SourceError, SourceLookup};
 use weft_plugin as plugin;
 use weft_plugin::{GetError, Getter, LookupMode, PluginOrigin};
 

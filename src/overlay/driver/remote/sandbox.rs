@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
+use weft_contract::{DriverError, Joined, SandboxPlace};
 use weft_core::model::{EndpointId, EndpointRecord, Mac, NetworkId};
 use weft_dataplane::{OpenSandbox, SandboxAttachment, sandbox_exists};
-use weft_driver::{DriverError, Joined, SandboxPlace};
 
 use super::{CHECK_INTERVAL, Remote};
 use crate::sandbox;

@@ -6,8 +6,8 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use weft_contract::DriverError;
 use weft_core::model::{EndpointId, EndpointRecord, NetworkId, NodeId};
-use weft_driver::DriverError;
 
 use super::{
     Remote,

@@ -2,8 +2,8 @@
 
 use std::{net::IpAddr, path::Path};
 
+use weft_contract::{Driver, DriverError, InterfaceName, Joined, Route, TableInterest};
 use weft_core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord, Prefix, is_internal};
-use weft_driver::{Driver, DriverError, InterfaceName, Joined, Route, TableInterest};
 use weft_plugin::CallError;
 
 use super::{

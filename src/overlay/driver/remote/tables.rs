@@ -8,8 +8,10 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use weft_contract::{
+    Decoded, EventBatch, ObjectType, Position, Progress, TableEvent, TableInterest,
+};
 use weft_core::model::{EndpointId, Key, TableEntry, TableName, Value};
-use weft_driver::{Decoded, EventBatch, ObjectType, Position, Progress, TableEvent, TableInterest};
 
 use super::{
     message::{

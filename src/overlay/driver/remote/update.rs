@@ -1,7 +1,7 @@
 //! The capability `UpdateNetwork`: the options of a plugin's network can change.
 
+use weft_contract::{DriverError, NO_UPDATES, Options, cannot_update, reject_change};
 use weft_core::model::NetworkRecord;
-use weft_driver::{DriverError, NO_UPDATES, Options, cannot_update, reject_change};
 
 use super::{
     Remote,

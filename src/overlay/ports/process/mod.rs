@@ -24,9 +24,11 @@ use tokio::{
     task::{JoinSet, LocalSet},
     time::{sleep, timeout},
 };
-use weft_core::model::{Name, Port, PortProtocol};
+use weft_core::{
+    model::{Name, Port, PortProtocol},
+    services::choice::BackendChoice,
+};
 use weft_privileges::CapabilitySet;
-use weft_rules::services::choice::BackendChoice;
 
 use self::{
     capacity::Capacity,

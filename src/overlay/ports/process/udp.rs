@@ -23,7 +23,7 @@ use tokio::{
     task::{AbortHandle, JoinSet, yield_now},
     time::{Instant, sleep, timeout},
 };
-use weft_rules::services::choice::BackendChoice;
+use weft_core::services::choice::BackendChoice;
 
 use super::{
     ERROR_PAUSE, PortRoute, ServiceBackends, SharedState,

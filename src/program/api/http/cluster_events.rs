@@ -9,9 +9,9 @@ use weft_controller::{ClusterChange, EndpointView};
 use weft_core::{
     model::{EndpointId, Name, NetworkId},
     netdb::EntryChange,
+    services::reservations::is_reservation,
     tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
 };
-use weft_rules::services::reservations::is_reservation;
 
 use super::{
     event_source::EventSourceQuery,

@@ -5,9 +5,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_cluster::Failure;
 use weft_controller::Controller;
-use weft_core::model::{Name, NetworkId, NetworkRecord};
+use weft_core::{
+    model::{Name, NetworkId, NetworkRecord},
+    overlay::{ComparedItem, StateItemKind},
+};
 use weft_driver::{DataplaneView, Reconciled};
-use weft_rules::overlay::{ComparedItem, StateItemKind};
 
 use super::{extract::PathParams, route_table::Routes};
 

@@ -4,8 +4,7 @@ use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_cluster::{Code, Failure};
-use weft_core::model::Port;
-use weft_rules::diagnosis::trace::SourceError;
+use weft_core::{diagnosis::trace::SourceError, model::Port};
 
 use super::{
     cluster_events,
@@ -14,7 +13,7 @@ use super::{
     routes::{Api, JsonResult},
 };
 pub use weft_controller::{ChangeSpread, PolicyTrace};
-pub use weft_rules::diagnosis::{
+pub use weft_core::diagnosis::{
     Check, Diagnosis, Finding, Severity,
     cluster::ClusterStatus,
     replicas::Verification,

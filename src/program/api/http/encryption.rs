@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use metrics::{counter, gauge};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::model::{Name, NodeId, Vtep};
+use weft_core::{
+    model::{Name, NodeId, Vtep},
+    overlay::wireguard_node,
+};
 use weft_dataplane::WireguardKind;
 use weft_driver::EncryptionView;
-use weft_rules::overlay::wireguard_node;
 
 /// The encryption of container traffic on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use weft_agent::metrics::counters::{self, CounterSample};
-use weft_core::model::{Name, driver_name};
-use weft_rules::policy::DenialCounts;
+use weft_core::{
+    model::{Name, driver_name},
+    policy::DenialCounts,
+};
 
 use super::{
     encryption,

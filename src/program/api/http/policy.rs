@@ -10,7 +10,7 @@ use super::{
     routes::{Api, JsonResult},
 };
 pub use weft_controller::DenialReport;
-pub use weft_rules::policy::{
+pub use weft_core::policy::{
     Denial, ListedContainer, NetworkDenials, Permission, PolicyListing, PolicyMode, PolicySource,
     PortRange,
 };

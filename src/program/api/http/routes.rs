@@ -13,8 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use weft_cluster::{Code, Failure, LeaveError};
 use weft_controller::{Controller, ControllerError, EndpointView};
-use weft_core::model::driver_name;
-use weft_rules::services::hosts::HOSTS_OPTION;
+use weft_core::{model::driver_name, services::hosts::HOSTS_OPTION};
 use weft_transport::streams::Tls;
 
 use super::{

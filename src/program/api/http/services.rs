@@ -14,7 +14,7 @@ use super::{
 pub use weft_controller::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, UpdateEndpoint,
 };
-use weft_rules::services::discovery::{self, PrometheusTarget};
+use weft_core::services::discovery::{self, PrometheusTarget};
 
 /// The query of the discovery documents.
 #[derive(Deserialize, JsonSchema)]

@@ -54,13 +54,13 @@ use weft_core::{
     membership::TunableOverride,
     model::{Label, Name},
     netdb::GossipSetting,
+    services::ports::PortRanges,
 };
 use weft_daemon::config::{
     AdvertiseSetting, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen,
     DnsTtl, DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat, Profile,
     RelayMode, Resolver, SecretLayer, SecretSetting, Seed, Settings, WireVersion, WireguardMode,
 };
-use weft_rules::services::ports::PortRanges;
 
 const STYLES: Styles = Styles::styled()
     .header(AnsiColor::Green.on_default().bold())

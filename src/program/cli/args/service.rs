@@ -3,8 +3,10 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use weft_core::model::{Name, Port};
-use weft_rules::services::ports::MappingRange;
+use weft_core::{
+    model::{Name, Port},
+    services::ports::MappingRange,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {

@@ -7,9 +7,9 @@ use weft_agent::members::labels::LABELS_CHANGED;
 use weft_controller::BEFORE_LABEL_ERROR;
 use weft_core::{
     model::printable,
+    overlay::ENCRYPTED_OPTION,
     phrases::{BEFORE_OPTION, OTHER_OPTIONS},
 };
-use weft_rules::overlay::ENCRYPTED_OPTION;
 
 const REMOVED: &str = "removed";
 /// The options of the overlay driver. Their values are not redacted.

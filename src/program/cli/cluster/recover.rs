@@ -9,7 +9,9 @@ use std::{
 use serde::Serialize;
 use weft_api::http::types::{Code, Failure};
 use weft_core::{
+    diagnosis::list,
     model::{Hlc, Name, NodeId},
+    policy::NetworkPolicy,
     wire::codec,
 };
 use weft_daemon::{
@@ -17,7 +19,6 @@ use weft_daemon::{
     founding, recovery,
 };
 use weft_raft::{RecoverError, Recovery};
-use weft_rules::{diagnosis::list, policy::NetworkPolicy};
 use weft_transport::clock;
 
 use super::{backup, former_voters::warn_of_running};

@@ -104,7 +104,7 @@ const DIVIDED_TARGETS: &[(&str, &str)] = &[
     ("weft_api::http::error_codes", "weft_cluster::error::codes"),
     ("weft_containers::docker", "weft_docker"),
     ("weft_core", "weft_protocol"),
-    ("weft_driver", "weft_drivers"),
+    ("weft_driver", "weft_contract"),
     ("weft_controller", "weft_cluster"),
     ("weft_controller::cluster", "weft_cluster::calls"),
     ("weft_controller::endpoints", "weft_controller::engines"),
@@ -199,10 +199,6 @@ mod tests {
             (
                 "weft_containers::docker::engine=debug",
                 "weft_containers::docker::engine=debug,weft_docker::engine=debug",
-            ),
-            (
-                "weft::driver::remote=debug",
-                "weft_driver::remote=debug,weft_drivers::remote=debug",
             ),
             ("weft::runtimes::cni=debug", "weft_containers::cni=debug"),
             (

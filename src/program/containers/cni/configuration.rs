@@ -10,8 +10,8 @@ use weft_api::null_as_default;
 use weft_core::{
     keys::{self, KeyError, KeyPlace},
     model::{ContainerLabels, DnsName, Mac},
+    policy::ALLOW,
 };
-use weft_rules::policy::ALLOW;
 
 use super::{
     super::attachments::{AttachmentSpec, ContainerInterface},

@@ -13,8 +13,8 @@ use toml::de::{DeTable, Deserializer};
 use weft_core::{
     model::Name,
     netdb::{GossipSetting, GossipSettings},
+    services::ports::PortRanges,
 };
-use weft_rules::services::ports::PortRanges;
 
 use super::{
     ConfigError, Layer, RelayMode, SecretLayer, SecretSetting,

@@ -19,7 +19,7 @@ use weft_core::{
     paths::{PathPlan, PathSettings},
 };
 use weft_dataplane::{PathPorts, PathRules};
-use weft_drivers::Overlay;
+use weft_driver::Overlay;
 use weft_lifecycle::{StartingMember, addresses};
 use weft_transport::{Handle, Stopped, host_address::is_own, listen_in_tunnels};
 

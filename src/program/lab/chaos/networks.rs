@@ -14,8 +14,8 @@ use weft_api::{
 use weft_core::{
     model::{Name, Prefix},
     phrases::NEEDS_KERNEL,
+    policy::MODE_OPTION,
 };
-use weft_rules::policy::MODE_OPTION;
 
 use super::subscriber::DRIVER;
 use crate::cluster::{

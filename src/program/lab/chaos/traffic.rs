@@ -21,9 +21,8 @@ use weft_api::http::{
     services::UpdateEndpoint,
     types::{CreateEndpoint, EndpointState, JoinQuery},
 };
-use weft_core::model::Name;
+use weft_core::{model::Name, policy::ALLOW};
 use weft_dataplane::VirtualHost;
-use weft_rules::policy::ALLOW;
 
 use super::{
     history::Recorder,

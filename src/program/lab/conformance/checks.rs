@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use weft_api::{client::ClientError, http::types::UpdateNetwork};
-use weft_drivers::means_already_exists;
+use weft_driver::means_already_exists;
 
 use super::{
     CheckOptions, NODES,

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub use isolation::{Isolation, IsolationError, isolate};
 pub use launcher::StartMode;
 
-pub(crate) use weft_rules::diagnosis::quote;
+pub(crate) use weft_core::diagnosis::quote;
 
 use weft_api::client::Client;
 use weft_core::model::Prefix;

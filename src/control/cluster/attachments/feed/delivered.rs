@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_core::{
+use weft_contract::{TableEvent, defects};
+use weft_state::{
     model::{Key, NetworkId, NodeId, TableName, Value},
     netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
 };
-use weft_driver::{TableEvent, defects};
 
 type Place = (TableName, Key);
 
@@ -95,7 +95,7 @@ fn is_lost_by_defect(change: &EntryChange) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::{
+    use weft_state::{
         model::Hlc,
         netdb::{EntryChangeKind, RemovalReason},
     };

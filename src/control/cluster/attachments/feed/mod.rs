@@ -16,12 +16,12 @@ use std::{
 };
 
 use tokio::sync::{oneshot, watch};
-use weft_core::{
+use weft_contract::{Driver, TableEvent, TableInterest};
+use weft_state::{
     model::{NetworkId, TableName},
     netdb::SyncState,
     watch::WatchFilter,
 };
-use weft_driver::{Driver, TableEvent, TableInterest};
 use weft_transport::{Backoff, ChangeReader, Handle, RetryLog, Stopped, clock};
 
 use self::{

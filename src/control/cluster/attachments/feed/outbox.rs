@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use weft_core::model::NetworkId;
-use weft_driver::{EventBatch, Position, TableEvent};
+use weft_contract::{EventBatch, Position, TableEvent};
+use weft_state::model::NetworkId;
 
 /// Maximum number of events in a batch.
 const BATCH_MAX: usize = 256;
@@ -118,7 +118,7 @@ impl EventOutbox {
 
 /// Returns the size of an event. It is never zero, because keys are not empty.
 fn size(event: &TableEvent) -> usize {
-    let of = |value: &Option<weft_core::model::Value>| {
+    let of = |value: &Option<weft_state::model::Value>| {
         value.as_ref().map_or(0, |value| value.as_bytes().len())
     };
     event.key.as_bytes().len() + of(&event.value) + of(&event.previous)
@@ -126,7 +126,7 @@ fn size(event: &TableEvent) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use weft_core::model::{Key, NodeId, TableName, Value};
+    use weft_state::model::{Key, NodeId, TableName, Value};
 
     use super::*;
 

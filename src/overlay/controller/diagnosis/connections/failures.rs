@@ -1,8 +1,11 @@
 //! Repeats the failed probes within networks, and finds their causes.
 
 use futures_util::future::join_all;
-use weft_core::{keys::PROBE, model::EndpointId};
-use weft_rules::diagnosis::{Severity, failures::ProbeFailure};
+use weft_core::{
+    diagnosis::{Severity, failures::ProbeFailure},
+    keys::PROBE,
+    model::EndpointId,
+};
 
 use super::{ConnectionChecks, FirstAttempts};
 use crate::diagnosis::{

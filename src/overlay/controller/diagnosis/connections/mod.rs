@@ -20,15 +20,13 @@ use weft_cluster::{
     endpoints::properties::record,
 };
 use weft_core::{
+    diagnosis::{Check, Diagnosis, failures::sample_pairs},
     model::{EndpointId, EndpointRecord, NetworkRecord, NodeId, PortProtocol},
+    policy::PolicySnapshot,
+    services::{hosts::is_host, names::DOMAIN},
     tables::{ENDPOINTS, HOSTS},
 };
 use weft_dns::SandboxDns;
-use weft_rules::{
-    diagnosis::{Check, Diagnosis, failures::sample_pairs},
-    policy::PolicySnapshot,
-    services::{hosts::is_host, names::DOMAIN},
-};
 use weft_transport::{Handle, clock::entropy};
 
 use self::unprobed::Unprobed;

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_core::model::{Name, Port, PortProtocol};
-use weft_rules::diagnosis::{Check, Diagnosis, list};
+use weft_core::{
+    diagnosis::{Check, Diagnosis, list},
+    model::{Name, Port, PortProtocol},
+};
 
 use crate::{
     Service,
@@ -111,9 +113,11 @@ mod test_container {
     use std::net::TcpListener;
 
     use nix::sched::{CloneFlags, unshare};
-    use weft_core::model::{EndpointId, Mac};
+    use weft_core::{
+        diagnosis::evidence::ExpectedInterface,
+        model::{EndpointId, Mac},
+    };
     use weft_dataplane::{Inspector, OpenSandbox};
-    use weft_rules::diagnosis::evidence::ExpectedInterface;
 
     use super::*;
     use crate::diagnosis::Diagnostics;

@@ -31,14 +31,12 @@ use weft_cluster::{
     endpoints::{Endpoints, names::EndpointNames, properties},
 };
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     keys::{SERVICE, TRAEFIK_NAME},
     model::{DnsName, EndpointId, EndpointRecord, NetworkId, NetworkRecord, printable},
-    tables::{CONTAINER_LABELS, POLICY},
-};
-use weft_rules::{
-    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     policy::NetworkPolicy,
     services::labels,
+    tables::{CONTAINER_LABELS, POLICY},
 };
 use weft_store::{Store, StoreError, StoredEndpoint};
 use weft_transport::{RetryLog, Stopped};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
+use weft_core::diagnosis::fault::{FaultCode, FaultSubject, NodeFault};
 use weft_store::{Store, StoreError};
 
 use super::PodmanReport;

@@ -25,19 +25,17 @@ use weft_cluster::{
     },
 };
 use weft_core::{
-    model::{LabelsRecord, Name, NetworkId, NodeId, ServiceRecord},
-    tables::{LABELS, NETWORKS, SERVICES},
-};
-use weft_dataplane::Dataplane;
-use weft_rules::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    model::{LabelsRecord, Name, NetworkId, NodeId, ServiceRecord},
     overlay::ComparedItem,
     services::{
         Balancer,
         choice::{NodeLocality, NodeZones},
         reservations::is_reservation,
     },
+    tables::{LABELS, NETWORKS, SERVICES},
 };
+use weft_dataplane::Dataplane;
 use weft_transport::{RowEvent, Stopped};
 
 use self::{

@@ -8,12 +8,12 @@ use std::{
 };
 
 use weft_cluster::context::local_store::LocalStore;
-use weft_core::model::{EndpointId, Name, NetworkRecord, NodeId, PortProtocol, Subnet};
-use weft_dataplane::{DivertedReplies, OpenSandbox, ReplyRoutes, SandboxAttachment};
-use weft_rules::{
+use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    model::{EndpointId, Name, NetworkRecord, NodeId, PortProtocol, Subnet},
     services::Balancer,
 };
+use weft_dataplane::{DivertedReplies, OpenSandbox, ReplyRoutes, SandboxAttachment};
 
 /// An endpoint and one of its addresses.
 type BackendAddress = (EndpointId, IpAddr);

@@ -13,14 +13,12 @@ use tokio::{
 };
 use weft_cluster::{ServiceError, context::local_store::LocalStore};
 use weft_core::{
+    diagnosis::fault::NodeFault,
     model::{Name, NetworkId, NetworkRecord, NodeId},
+    services::{Balancer, labels::SERVICE},
     tables::NETWORKS,
 };
 use weft_dataplane::{BalancerLayout, KernelBalancer};
-use weft_rules::{
-    diagnosis::fault::NodeFault,
-    services::{Balancer, labels::SERVICE},
-};
 use weft_transport::WatcherEvent;
 
 use super::reply_routes::RoutedSandboxes;
@@ -182,7 +180,7 @@ impl FeatureRules for BalancerRules {
             Some(format!("{count} rules, entries or addresses differ"))
         } else {
             (!diverted.is_empty()).then(|| {
-                let backends = weft_rules::diagnosis::list(diverted);
+                let backends = weft_core::diagnosis::list(diverted);
                 format!("the routing rules of the backend {backends} divert its replies")
             })
         })

@@ -10,11 +10,11 @@ use weft_cluster::{
 };
 use weft_core::{
     model::{DnsName, EndpointId, HostRecord, Name, NetworkId, NetworkRecord},
+    services::hosts,
     tables::HOSTS,
 };
 use weft_dataplane::{HostRoute, Inspector, OpenSandbox};
 use weft_driver::SandboxPlace;
-use weft_rules::services::hosts;
 use weft_store::StoredEndpoint;
 
 use crate::{

@@ -26,23 +26,21 @@ use weft_cluster::{
     endpoints::properties::record,
 };
 use weft_core::{
-    model::{HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
-    tables::{HOSTS, LABELS, NETWORKS, SERVICES},
-};
-use weft_dataplane::{DataplaneError, HostLink, HostRules, host_routes};
-use weft_dns::{GatewayDns, resolved};
-use weft_driver::DriverError;
-use weft_rules::{
     diagnosis::{
         fault::{FaultCode, FaultSubject, NodeFault},
         list,
     },
+    model::{HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
     services::{
         hosts::{self, HOSTS_OPTION},
         ports::PortPolicy,
     },
+    tables::{HOSTS, LABELS, NETWORKS, SERVICES},
 };
+use weft_dataplane::{DataplaneError, HostLink, HostRules, host_routes};
+use weft_dns::{GatewayDns, resolved};
+use weft_driver::DriverError;
 use weft_store::StoredEndpoint;
 use weft_transport::{RowEvent, Stopped};
 

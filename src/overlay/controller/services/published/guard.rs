@@ -14,9 +14,9 @@ use weft_cluster::{ControllerError, context::local_store::LocalStore};
 use weft_core::{
     model::{NetworkRecord, Port},
     phrases::IN_USE_BY,
+    services::ports::PortPolicy,
 };
 use weft_ports::PROCESS_NAME;
-use weft_rules::services::ports::PortPolicy;
 
 use super::port_users;
 

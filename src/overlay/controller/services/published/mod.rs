@@ -19,10 +19,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 use weft_cluster::{calls::requests::NotInEffect, context::faults::FaultReporter};
-use weft_core::model::{Name, NetworkId, NetworkRecord, Port, Prefix, ServiceRecord};
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    model::{Name, NetworkId, NetworkRecord, Port, Prefix, ServiceRecord},
+};
 use weft_dataplane::listen_for_addresses;
 use weft_ports::{PortSocket, ProcessPlace, SocketKey, SocketTarget};
-use weft_rules::diagnosis::fault::{FaultCode, FaultSubject};
 use weft_transport::Stopped;
 
 use self::process::{NetworkProcess, PortTargets, ProcessInput};

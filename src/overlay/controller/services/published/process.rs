@@ -13,10 +13,12 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep_until},
 };
-use weft_core::model::{Name, NetworkId, Prefix};
+use weft_core::{
+    model::{Name, NetworkId, Prefix},
+    services::choice::BackendChoice,
+};
 use weft_dataplane::{OpenSandbox, SandboxId};
 use weft_ports::{PortSocket, PortsConfig, PortsProcess, PortsRequest, ProcessPlace, SocketTarget};
-use weft_rules::services::choice::BackendChoice;
 
 /// Minimum time between two starts, so that a process that ends at once does not use a processor.
 const START_EVERY: Duration = Duration::from_millis(250);

@@ -29,11 +29,10 @@ impl Missing {
         [DIRECTORY, PERMISSION].contains(&self.what)
     }
 
-    /// As [`Self::needs_root`], for the text of a requirement. The released API of drivers has only texts, which may also come from a
-    /// program that uses the library.
+    /// As [`Self::needs_root`], for the text of a requirement. The released API of drivers has only texts.
     #[doc(hidden)]
     pub fn text_needs_root(text: &str) -> bool {
-        text.contains("permission") || text.contains("directory")
+        text.contains(PERMISSION) || text.contains(DIRECTORY)
     }
 }
 

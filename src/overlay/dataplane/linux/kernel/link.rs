@@ -17,7 +17,7 @@ use rtnetlink::{
         },
     },
 };
-use weft_rules::overlay::{Link, LinkId};
+use weft_core::overlay::{Link, LinkId};
 
 use super::{
     address, fdb,

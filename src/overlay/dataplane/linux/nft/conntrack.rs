@@ -7,7 +7,7 @@ use std::{
 };
 
 use nix::libc;
-use weft_rules::services::flows::Flow;
+use weft_core::services::flows::Flow;
 
 use super::{
     Protocol, Table, Value,

@@ -17,7 +17,7 @@ use rtnetlink::sys::{
     self, AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_NETFILTER,
 };
 use tokio::time::timeout;
-use weft_rules::diagnosis::packets::{
+use weft_core::diagnosis::packets::{
     PacketEvent, PacketFilter, PacketHook, PacketStep, TracedPacket, TracedRule,
 };
 

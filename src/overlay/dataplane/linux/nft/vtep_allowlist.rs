@@ -11,7 +11,7 @@ use std::{
 };
 
 use tokio::sync::{Mutex, Notify, watch};
-use weft_rules::overlay::VtepAllowlist;
+use weft_core::overlay::VtepAllowlist;
 
 use super::{
     Table, TableFamily,

@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use weft_rules::overlay::VtepAllowlist;
+use weft_core::overlay::VtepAllowlist;
 
 use super::{
     Address, Chain, Hook, InterfaceName, Operand, Protocol, Rule, Set, Table, Transaction, operand,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_rules::overlay::{DataplaneState, Link, LinkId};
+use weft_core::overlay::{DataplaneState, Link, LinkId};
 
 use super::{
     expected::{ExpectedObjects, LinkState, Object},

@@ -19,7 +19,7 @@ use nix::{
         AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrStorage, sendto, socket,
     },
 };
-use weft_rules::overlay::{DataplaneState, Link, LinkId};
+use weft_core::overlay::{DataplaneState, Link, LinkId};
 
 use super::name;
 use crate::{Step, core::model::Mac, linux::kernel::namespace};

@@ -9,7 +9,7 @@ use std::{
 };
 
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_rules::overlay::{Link, LinkId};
+use weft_core::overlay::{Link, LinkId};
 
 use crate::{
     core::model::{EndpointId, NetworkId, Prefix, Vni},

@@ -13,7 +13,7 @@ use std::{
 
 use rtnetlink::packet_route::{RouteNetlinkMessage, link::LinkFlags};
 use tokio::{sync::Notify, task::JoinSet};
-use weft_rules::overlay::Underlay;
+use weft_core::overlay::Underlay;
 
 use crate::{
     DataplaneError,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use tokio::{sync::Notify, task::JoinSet};
-use weft_rules::policy::{DeniedFlow, PolicyChange, PolicyElement};
+use weft_core::policy::{DeniedFlow, PolicyChange, PolicyElement};
 
 use self::rules::{FlowKey, PolicySets};
 use super::{

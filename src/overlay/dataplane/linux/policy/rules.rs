@@ -17,7 +17,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use weft_rules::policy::{DENIED_FLOWS_MAX, PolicyClass, PolicyElement};
+use weft_core::policy::{DENIED_FLOWS_MAX, PolicyClass, PolicyElement};
 
 use super::reversed_udp;
 use crate::{

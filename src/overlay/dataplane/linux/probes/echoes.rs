@@ -14,7 +14,7 @@ use std::{
 
 use nix::{libc, net::if_::if_nameindex};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
-use weft_rules::overlay::LinkId;
+use weft_core::overlay::LinkId;
 
 use super::tunnel_probes::{self, ETHERTYPE};
 use crate::{

@@ -16,7 +16,7 @@ use rtnetlink::{
         route::{RouteAttribute, RouteMessage},
     },
 };
-use weft_rules::{
+use weft_core::{
     diagnosis::{
         host::{LimitedTable, TableUsage, UnderlayFacts},
         trace::InterfaceFacts,

@@ -9,7 +9,7 @@ use rtnetlink::packet_route::{
     neighbour::NeighbourState,
     route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric},
 };
-use weft_rules::diagnosis::{
+use weft_core::diagnosis::{
     evidence::{ContainerInterface, NextHop, RouteFacts, SETTINGS},
     packets::PacketFilter,
 };

@@ -19,7 +19,7 @@ use nix::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{net::UdpSocket, sync::mpsc};
-use weft_rules::overlay::{LinkId, ProbeMessage};
+use weft_core::overlay::{LinkId, ProbeMessage};
 
 use crate::{
     ProbePath,

@@ -19,7 +19,7 @@ use std::{
 
 use rtnetlink::LinkUnspec;
 use tokio::{sync::Notify, task::JoinSet};
-use weft_rules::services::{BalancerChange, BalancerEntry, flows::FlowTargets};
+use weft_core::services::{BalancerChange, BalancerEntry, flows::FlowTargets};
 
 use self::{
     rules::{BridgeLink, FamilyMaps},

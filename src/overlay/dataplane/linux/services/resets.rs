@@ -14,7 +14,7 @@ use nix::{
     sys::socket::{setsockopt, sockopt::IpTransparent},
 };
 use socket2::{Domain, Socket, Type};
-use weft_rules::services::flows::Flow;
+use weft_core::services::flows::Flow;
 
 use super::{KernelBalancer, families_of, routes};
 use crate::{

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 
-use weft_rules::services::{BalancerEntry, SlotRange};
+use weft_core::services::{BalancerEntry, SlotRange};
 
 use super::{host_echoes, port_rules::HostMaps, udp_flows};
 use crate::{

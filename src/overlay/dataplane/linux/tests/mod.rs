@@ -21,7 +21,7 @@ use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressMessage},
 };
 use tempfile::TempDir;
-use weft_rules::overlay::VtepAllowlist;
+use weft_core::overlay::VtepAllowlist;
 
 use super::{
     kernel::{address, netlink::NetlinkChange},

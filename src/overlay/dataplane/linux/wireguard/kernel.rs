@@ -20,7 +20,7 @@ use rtnetlink::{
     packet_core::{Emitable, NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, ParseableParametrized},
     sys::protocols::NETLINK_GENERIC,
 };
-use weft_rules::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardSecret};
+use weft_core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardSecret};
 use weft_wireguard::control::DeviceStatus;
 
 use super::WIREGUARD_INTERFACE;

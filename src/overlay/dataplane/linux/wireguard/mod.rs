@@ -29,9 +29,9 @@ use super::{
     nft::vtep_allowlist::VtepAllowlists,
     refused,
 };
-pub use weft_driver::{WIREGUARD_INTERFACE, WireguardKind};
+pub use weft_contract::{WIREGUARD_INTERFACE, WireguardKind};
 
-use weft_rules::overlay::{PeerChange, PeerStatus, Underlay, WireguardKeys, WireguardPeers};
+use weft_core::overlay::{PeerChange, PeerStatus, Underlay, WireguardKeys, WireguardPeers};
 
 use crate::{DataplaneError, core::model::Prefix};
 

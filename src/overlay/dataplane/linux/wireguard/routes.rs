@@ -11,7 +11,7 @@ use rtnetlink::{
         route::{RouteAddress, RouteAttribute, RouteMessage, RouteType},
     },
 };
-use weft_rules::overlay::WIREGUARD_PREFIX;
+use weft_core::overlay::WIREGUARD_PREFIX;
 
 use crate::linux::kernel::netlink::{Netlink, NetlinkChange};
 

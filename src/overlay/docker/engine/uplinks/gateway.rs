@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_controller::{Controller, ControllerError};
-use weft_core::model::{EndpointId, is_internal};
+use weft_core::{
+    model::{EndpointId, is_internal},
+    overlay::mtu_option,
+};
 use weft_dataplane::{GatewayLimits, GatewayUplink};
-use weft_rules::overlay::mtu_option;
 
 use super::{ContainerUplinks, UplinkError, open};
 use crate::engine::{

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use weft_driver::{DriverError, NetworkAllocator, Options};
+use weft_contract::{DriverError, NetworkAllocator, Options};
 
 use super::{NETWORK, Plugin, Reaction, network};
 

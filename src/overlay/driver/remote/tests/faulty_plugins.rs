@@ -3,8 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use weft_contract::{Driver, DriverError, Origin, Registry, RegistryError};
 use weft_core::model::{EndpointId, Instant, Name};
-use weft_driver::{Driver, DriverError, Origin, Registry, RegistryError};
 
 use super::{NETWORK, Plugin, Reaction, endpoint, network};
 
@@ -165,7 +165,7 @@ async fn plugin_crash_during_a_join_invalidates_only_its_driver() {
         .register("wire", Origin::Plugin, driver.clone())
         .unwrap();
     registry
-        .register("null", Origin::BuiltIn, Arc::new(weft_driver::Null))
+        .register("null", Origin::BuiltIn, Arc::new(weft_contract::Null))
         .unwrap();
     plugin.react("Join", Reaction::Crash);
 
@@ -253,9 +253,9 @@ async fn calls_fail_immediately_after_three_timeouts() {
         .await
         .unwrap();
     plugin.react("EventNotify", Reaction::Hang);
-    let batch = weft_driver::EventBatch {
+    let batch = weft_contract::EventBatch {
         network: NETWORK,
-        after: weft_driver::Position {
+        after: weft_contract::Position {
             stream: 1,
             revision: 0,
         },

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use weft_core::model::{Mac, Prefix};
-use weft_driver::{
+use weft_contract::{
     AddressRequest, IpamCapability, IpamDriver, IpamError, Pool, PoolRequest, Spaces, pick_pool,
 };
+use weft_core::model::{Mac, Prefix};
 
 use super::{Plugin, Reaction};
 

@@ -2,8 +2,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use weft_contract::{Registry, RegistryKind, SourceError};
 use weft_core::model::{Instant, Name};
-use weft_driver::{Registry, RegistryKind, SourceError};
 use weft_plugin as plugin;
 use weft_plugin::{Directories, Getter};
 
@@ -52,9 +52,9 @@ async fn users_of_other_drivers_are_not_counted() {
     let plugin = Plugin::start(&[("Activate", r#"{"Implements":["NetworkDriver"]}"#)]);
     let engine = Plugin::start(&[("plugins", "[]")]);
     let registry = registry(&engine, &plugin);
-    let null = Arc::new(weft_driver::Null);
+    let null = Arc::new(weft_contract::Null);
     registry
-        .register("null", weft_driver::Origin::BuiltIn, null)
+        .register("null", weft_contract::Origin::BuiltIn, null)
         .unwrap();
 
     registry

@@ -9,8 +9,8 @@ mod tables;
 
 use std::net::IpAddr;
 
+use weft_contract::Route;
 use weft_core::model::{Mac, Prefix, Subnet};
-use weft_driver::Route;
 
 use self::plugin::{Plugin, Reaction};
 use super::*;

@@ -11,8 +11,8 @@ use std::{
 };
 
 use tracing_mutex::stdsync::Mutex;
+use weft_contract::{DriverError, IpamError};
 use weft_core::model::Name;
-use weft_driver::{DriverError, IpamError};
 use weft_plugin::{Client, PluginAddress};
 
 use crate::{Remote, RemoteIpam};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use weft_contract::{Driver, DriverError, EventBatch, ObjectType, Position, TableEvent};
 use weft_core::model::{EndpointId, Key, NodeId, TableEntry, TableName, Value};
-use weft_driver::{Driver, DriverError, EventBatch, ObjectType, Position, TableEvent};
 
 use super::{NETWORK, Plugin, Reaction, endpoint, network};
 use crate::Remote;

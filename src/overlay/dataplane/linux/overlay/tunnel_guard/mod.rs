@@ -21,7 +21,7 @@ use tokio::{
     sync::{Mutex, Notify},
     task::JoinSet,
 };
-use weft_rules::overlay::kernel_version;
+use weft_core::overlay::kernel_version;
 
 use crate::{
     DataplaneError,
