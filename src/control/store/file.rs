@@ -187,11 +187,19 @@ impl DataFile {
         durability: Durability,
         body: impl Fn(&WriteTransaction) -> Result<T, StorageFault>,
     ) -> Result<T, StoreError> {
+        with_result(body, |body| self.commit(durability, body))
+    }
+
+    fn commit(
+        &self,
+        durability: Durability,
+        body: Body<'_, WriteTransaction>,
+    ) -> Result<(), StoreError> {
         let _only_writer = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let _running = self.health.begin_write();
         let is_durable = matches!(durability, Durability::Immediate);
         let failed_commit = Cell::new(None);
-        let mut written = self.with(DatabaseAccess::Write, |database| {
+        let mut written = self.with(DatabaseAccess::Write, &|database| {
             let mut transaction = database.begin_write()?;
             transaction
                 .set_durability(durability)
@@ -202,19 +210,19 @@ impl DataFile {
             } else {
                 0
             };
-            let value = body(&transaction)?;
+            body(&transaction)?;
             if is_durable {
                 transaction.open_table(COMMITS)?.insert((), number)?;
             }
             if let Err(error) = transaction.commit() {
-                failed_commit.set(is_durable.then_some((number, value)));
+                failed_commit.set(is_durable.then_some(number));
                 return Err(error.into());
             }
-            Ok(value)
+            Ok(())
         });
-        if let (Err(error), Some((number, value))) = (&written, failed_commit.take()) {
+        if let (Err(error), Some(number)) = (&written, failed_commit.take()) {
             match self.is_on_disk(number) {
-                Ok(true) => written = Ok(value),
+                Ok(true) => written = Ok(()),
                 Ok(false) => {}
                 Err(unreadable) => {
                     tracing::debug!(%unreadable, "cannot find the outcome of a failed commit");
@@ -234,8 +242,8 @@ impl DataFile {
                     );
                 }
             }
-            Ok(_) if is_durable => self.clear_full(),
-            Ok(_) | Err(_) => {}
+            Ok(()) if is_durable => self.clear_full(),
+            Ok(()) | Err(_) => {}
         }
         written
     }
@@ -269,21 +277,19 @@ impl DataFile {
         &self,
         body: impl Fn(&ReadTransaction) -> Result<T, StorageFault>,
     ) -> Result<T, StoreError> {
-        self.with(DatabaseAccess::Read, |database| {
-            body(&database.begin_read()?)
+        with_result(body, |body| {
+            self.with(DatabaseAccess::Read, &|database| {
+                body(&database.begin_read()?)
+            })
         })
     }
 
     /// Runs `act`. If a write of another thread has failed in the meantime, redb rejects everything until the file is opened
     /// again; then reopens it and repeats `act` with exclusive access.
-    fn with<T>(
-        &self,
-        purpose: DatabaseAccess,
-        act: impl Fn(&Database) -> Result<T, StorageFault>,
-    ) -> Result<T, StoreError> {
+    fn with(&self, purpose: DatabaseAccess, act: Body<'_, Database>) -> Result<(), StoreError> {
         let beside = {
             let opened = self.opened.read().unwrap_or_else(PoisonError::into_inner);
-            opened.for_access(purpose).map(&act)
+            opened.for_access(purpose).map(act)
         };
         let done = match beside {
             None | Some(Err(StorageFault::NeedsReopen)) => {
@@ -297,19 +303,19 @@ impl DataFile {
         done.map_err(|fault| fault.at(self.path.clone()))
     }
 
-    fn with_exclusive_access<T>(
+    fn with_exclusive_access(
         &self,
         purpose: DatabaseAccess,
-        act: impl Fn(&Database) -> Result<T, StorageFault>,
-    ) -> Result<T, StoreError> {
+        act: Body<'_, Database>,
+    ) -> Result<(), StoreError> {
         let mut opened = self.opened.write().unwrap_or_else(PoisonError::into_inner);
         // Another thread may already have reopened it.
-        let mut done = opened.for_access(purpose).map(&act);
+        let mut done = opened.for_access(purpose).map(act);
         if matches!(done, None | Some(Err(StorageFault::NeedsReopen))) {
             // Close a read-only copy before the file is changed.
             *opened = DatabaseState::Closed;
             *opened = self.open_again(purpose)?;
-            done = opened.for_access(purpose).map(&act);
+            done = opened.for_access(purpose).map(act);
         }
         let done = done.unwrap_or(Err(StorageFault::NeedsReopen));
         if matches!(done, Err(StorageFault::Io(_) | StorageFault::NeedsReopen)) {
@@ -332,6 +338,21 @@ impl DataFile {
             opened => opened.map(DatabaseState::ReadWrite),
         }
     }
+}
+
+/// The work in a transaction, without its type. So the code around it is in a program only once, instead of 80 times.
+type Body<'a, T> = &'a dyn Fn(&T) -> Result<(), StorageFault>;
+
+/// Passes `body` to `run`, and returns its last result.
+fn with_result<I, T>(
+    body: impl Fn(&I) -> Result<T, StorageFault>,
+    run: impl FnOnce(Body<'_, I>) -> Result<(), StoreError>,
+) -> Result<T, StoreError> {
+    let result = Cell::new(None);
+    run(&|input| body(input).map(|value| result.set(Some(value))))?;
+    Ok(result
+        .take()
+        .expect("no transaction succeeds without its body"))
 }
 
 fn commits(transaction: &WriteTransaction) -> Result<u64, StorageFault> {

@@ -275,8 +275,11 @@ impl Context {
 }
 
 /// Proposes an action to the Raft leader.
-pub async fn propose(raft: &Raft, action: Action) -> Result<ActionResult, ControllerError> {
-    raft.propose(action).await.map_err(proposal_error)
+pub fn propose(
+    raft: &Raft,
+    action: Action,
+) -> BoxFuture<'_, Result<ActionResult, ControllerError>> {
+    Box::pin(async { raft.propose(action).await.map_err(proposal_error) })
 }
 
 pub(super) fn proposal_error(error: ProposeError) -> ControllerError {
