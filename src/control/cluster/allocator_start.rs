@@ -65,8 +65,10 @@ pub enum AllocatorStartError {
         "this node has no data directory, and the allocator needs one: start it on another member"
     )]
     NoDisk,
-    #[error("{}", self.text_for(FrontEnd::PROGRAM))]
-    Unanswered(String),
+    #[error(
+        "{}, so the cluster may have an allocator that this node does not see: repeat this when all answer, or use {} if none of them has one", .0, .1.force_allocator
+    )]
+    Unanswered(String, &'static FrontEnd),
     #[error(
         "the cluster has an allocator already, with other settings: repeat this without them; `weft ipam pools` and `weft network encrypt` change them"
     )]
@@ -79,29 +81,13 @@ pub enum AllocatorStartError {
     Controller(#[from] ControllerError),
 }
 
-impl AllocatorStartError {
-    /// Returns the text with the settings of a front end.
-    #[doc(hidden)]
-    pub fn text_for(&self, front: &FrontEnd) -> String {
-        match self {
-            Self::Unanswered(members) => format!(
-                "{members}, so the cluster may have an allocator that this node does not see: repeat this when all answer, or use {force_allocator} if none of them has one",
-                force_allocator = front.force_allocator
-            ),
-            Self::NoDisk | Self::OtherSettings | Self::NoLeader | Self::Controller(..) => {
-                self.to_string()
-            }
-        }
-    }
-}
-
 #[doc(hidden)]
 impl From<AllocatorStartError> for Failure {
     fn from(error: AllocatorStartError) -> Self {
         let code = match error {
             AllocatorStartError::Controller(error) => return error.into(),
             AllocatorStartError::NoDisk => Code::Invalid,
-            AllocatorStartError::Unanswered(_) => Code::NotReady,
+            AllocatorStartError::Unanswered(..) => Code::NotReady,
             AllocatorStartError::OtherSettings => Code::Founded,
             AllocatorStartError::NoLeader => Code::NoLeader,
         };
@@ -222,7 +208,11 @@ impl AllocatorStart {
             return Ok(false);
         }
         if !unanswered.is_empty() && !is_forced {
-            return Err(AllocatorStartError::Unanswered(unanswered.join("; ")));
+            let front = self.context.agent().front_end();
+            return Err(AllocatorStartError::Unanswered(
+                unanswered.join("; "),
+                front,
+            ));
         }
         Ok(true)
     }

@@ -239,10 +239,7 @@ impl Node {
                 .allocator_start
                 .start(AllocatorSettings::default(), force)
                 .await;
-            Ok(started.map(drop).map_err(|error| {
-                let message = error.text_for(cluster.context.agent().front_end());
-                Failure::new(Failure::from(error).code, message)
-            })?)
+            Ok(started.map(drop).map_err(Failure::from)?)
         })
     }
 

@@ -51,7 +51,7 @@ impl Context {
         let Ok(names) = self.object_names().await else {
             return refused;
         };
-        match describe(&refused, &names) {
+        match describe(&refused, &names, self.agent.front_end()) {
             Some(text) => ControllerError::Named {
                 text,
                 error: Box::new(refused),
@@ -78,14 +78,14 @@ impl Context {
 }
 
 /// Describes an error that contains an id. Returns `None` if it has none, or if the name is unknown.
-fn describe(error: &ControllerError, names: &ObjectNames) -> Option<String> {
+fn describe(error: &ControllerError, names: &ObjectNames, front: &FrontEnd) -> Option<String> {
     let network = |id: &NetworkId| names.networks.get(id);
     let endpoint = |id: &EndpointId| {
         let (network, name) = names.endpoints.get(id)?;
         Some((names.networks.get(network)?, name))
     };
     if let ControllerError::NotAttached(id) = error {
-        return Some(not_attached_text(network(id)?.as_str(), FrontEnd::PROGRAM));
+        return Some(not_attached_text(network(id)?.as_str(), front));
     }
     let ControllerError::Driver(error) = error else {
         return None;
@@ -153,12 +153,16 @@ mod tests {
             (DriverError::EndpointExists(endpoint), &["app", "web"]),
             (address, &["app", "web"]),
         ] {
-            let text = describe(&error.into(), &names).unwrap();
+            let text = describe(&error.into(), &names, FrontEnd::PROGRAM).unwrap();
 
             assert!(parts.iter().all(|part| text.contains(part)), "{text}");
             assert!(!text.contains(['7', '9']), "{text}");
         }
-        let attached = describe(&ControllerError::NotAttached(network), &names);
+        let attached = describe(
+            &ControllerError::NotAttached(network),
+            &names,
+            FrontEnd::PROGRAM,
+        );
         assert!(attached.unwrap().contains("network app"));
     }
 }
