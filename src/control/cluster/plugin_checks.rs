@@ -13,12 +13,12 @@ use weft_state::{
     model::{Name, NetworkRecord, driver_name},
     tables::{ENDPOINTS, NETWORKS},
 };
+use weft_store::EndpointIndex;
 use weft_transport::{Handle, Stopped};
 
 use crate::{
     Context, ControllerError, Dependencies,
-    context::local_store::LocalStore,
-    context::{faults::FaultReporter, setup_state::SetupState},
+    context::{faults::FaultReporter, local_store::LocalStore, setup_state::SetupState},
     ipam::NetworkIpam,
 };
 
@@ -189,20 +189,14 @@ impl PluginChecks {
         networks: &[&NetworkRecord],
     ) -> Result<Option<NodeFault>, ControllerError> {
         let is_program = !self.context.agent().front_end().is_daemon;
-        for network in networks
-            .iter()
-            .filter(|it| is_program && it.driver == *driver)
-        {
-            if !self.store.own_endpoints(network.id).await?.is_empty() {
-                let name = &network.name;
-                let message =
-                    format!("the endpoints of this node in network {name} have no driver");
-                let fault =
-                    FaultCode::PluginMissing.problem(FaultSubject::Network(network.id), message);
-                return Ok(Some(fault.with_remedy(
-                    ": ",
-                    format!("register {driver} with `driver`, or remove them"),
-                )));
+        for NetworkRecord { id, name, .. } in networks.iter().filter(|_| is_program) {
+            let id = *id;
+            let has_none = move |own: &EndpointIndex| own.of_network(id).next().is_none();
+            if !self.store.query_endpoints(has_none).await? {
+                let message = format!("the endpoints of this node in network {name} lack a driver");
+                let remedy = format!("register {driver} in the builder, or remove them");
+                let fault = FaultCode::PluginMissing.problem(FaultSubject::Network(id), message);
+                return Ok(Some(fault.with_remedy(": ", remedy)));
             }
         }
         Ok(None)

@@ -14,16 +14,9 @@ use weft_node::{
 
 #[tokio::test]
 async fn registered_driver_assigns_the_address() -> anyhow::Result<()> {
-    let address = "198.51.100.77".parse()?;
-    let pool = Pool {
-        id: "only".to_owned(),
-        prefix: Prefix("198.51.100.0/24".parse()?),
-        gateway: Some("198.51.100.1".parse()?),
-    };
-    let node = super::local()
-        .ipam_driver("fixed", Arc::new(Fixed { pool, address }))
-        .start()
-        .await?;
+    let driver = fixed()?;
+    let address = driver.address;
+    let node = super::local().ipam_driver("fixed", driver).start().await?;
 
     let network = node
         .network_with("app", NetworkOptions::default().ipam_driver("fixed"))
@@ -31,6 +24,20 @@ async fn registered_driver_assigns_the_address() -> anyhow::Result<()> {
 
     assert_eq!(network.join("web").await?.addresses, [address]);
     Ok(())
+}
+
+#[tokio::test]
+async fn endpoint_without_its_ipam_driver_is_a_problem() -> anyhow::Result<()> {
+    let data = tempfile::tempdir()?;
+    let stored = || super::local().data_dir(data.path());
+    let node = stored().ipam_driver("fixed", fixed()?).start().await?;
+    let options = NetworkOptions::default().ipam_driver("fixed");
+    node.network_with("app", options).await?.join("web").await?;
+    node.stop().await?;
+
+    let node = stored().start().await?;
+
+    super::faults::until_problems(&node, |found| found.concat().contains("register fixed")).await
 }
 
 #[tokio::test]
@@ -47,6 +54,16 @@ async fn refused_join_leaves_no_endpoint() -> anyhow::Result<()> {
 
     assert_eq!(network.remove().await, Ok(()));
     Ok(())
+}
+
+fn fixed() -> anyhow::Result<Arc<Fixed>> {
+    let pool = Pool {
+        id: "only".to_owned(),
+        prefix: Prefix("198.51.100.0/24".parse()?),
+        gateway: Some("198.51.100.1".parse()?),
+    };
+    let address = "198.51.100.77".parse()?;
+    Ok(Arc::new(Fixed { pool, address }))
 }
 
 struct Fixed {

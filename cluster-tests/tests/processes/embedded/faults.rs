@@ -288,7 +288,10 @@ async fn run_in<T: Send + 'static>(
     tokio::task::spawn_blocking(move || open_in(namespace, start)).await?
 }
 
-async fn until_problems(node: &Node, is_wanted: impl Fn(&[String]) -> bool) -> anyhow::Result<()> {
+pub(super) async fn until_problems(
+    node: &Node,
+    is_wanted: impl Fn(&[String]) -> bool,
+) -> anyhow::Result<()> {
     until_within(DEADLINE, "the node has the expected problems", async || {
         let problems = node.problems().await?;
         Ok(Observation::when(is_wanted(&problems), || {

@@ -3,13 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
-use cluster_tests::cluster::{Observation, until};
 use weft::{
     driver::Null,
     node::{ErrorKind, NetworkOptions, NodeBuilder},
 };
 
-use super::{DEADLINE, local};
+use super::{DEADLINE, faults::until_problems, local};
 
 #[tokio::test]
 async fn small_nodes_allocate_addresses_and_return_with_their_endpoints() -> anyhow::Result<()> {
@@ -61,7 +60,13 @@ async fn remedies_name_methods_and_causes() -> anyhow::Result<()> {
         .join(node.address(), node.token().await?);
     let namesake = namesake.join_timeout(Duration::from_secs(5));
 
+    let data = tempfile::tempdir()?;
+    small().data_dir(data.path()).start().await?.stop().await?;
+    let foreign = small().data_dir(data.path());
+    let foreign = foreign.join(node.address(), node.token().await?);
+
     for (error, expected) in [
+        (foreign.start().await.err(), "call `leave` first"),
         (app.remove().await.err(), "`Network::leave`"),
         (app.leave("db").await.err(), "no endpoint db"),
         (node.network_with("new", unknown).await.err(), "`driver`"),
@@ -91,13 +96,7 @@ async fn endpoint_without_its_driver_is_a_problem() -> anyhow::Result<()> {
 
     let node = stored().start().await?;
 
-    until("the driver is missed", async || {
-        let problems = node.problems().await?.concat();
-        Ok(Observation::when(problems.contains("register own"), || {
-            problems.clone()
-        }))
-    })
-    .await
+    until_problems(&node, |found| found.concat().contains("register own")).await
 }
 
 fn small() -> NodeBuilder {
