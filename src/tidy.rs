@@ -11,7 +11,7 @@ use weft_core::keys::{self, KeyPlace};
 
 /// The modules of `protocol`, in order. A module uses only modules before it, so there are no cycles.
 const PROTOCOL_MODULES: &str =
-    "model wire membership netdb watch paths tables stale fault front_end node";
+    "model link wire membership netdb watch paths tables stale fault front_end node";
 /// The same for `state` and `core`.
 const STATE_MODULES: &str =
     "keys phrases model hosts ipam prevote overlay tables diagnosis policy allocator";

@@ -6,6 +6,8 @@
 #[doc(hidden)]
 pub mod fault;
 pub mod front_end;
+#[cfg(feature = "simulation")]
+pub mod link;
 pub mod membership;
 pub mod model;
 pub mod netdb;

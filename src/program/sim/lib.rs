@@ -6,7 +6,6 @@
 pub mod arrivals;
 pub mod delay_histogram;
 mod faults;
-pub mod link;
 pub mod load;
 pub mod machine;
 mod nat;
@@ -36,4 +35,5 @@ pub use synced_cluster::SyncedCluster;
 pub use topology::{NatTopology, PortChoice};
 pub use trace::Trace;
 pub use traffic::TrafficCounters;
+pub use weft_protocol::link;
 pub use world::Simulation;

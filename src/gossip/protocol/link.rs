@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use rand::{Rng, RngExt};
 
-use weft_core::model::Instant;
+use crate::model::Instant;
 
 /// Initial TCP retransmission timeout, and its maximum.
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(200);
