@@ -96,6 +96,7 @@ async fn seven_light_nodes_and_three_daemons_stay_correct_together() -> anyhow::
     for cases in [
         "reads_after_start",
         "conflicts",
+        "lost_claims",
         "moved_watches",
         "demands",
         "expiring_entries",
@@ -298,9 +299,9 @@ async fn each_defect_of_endpoints_violates_its_check() -> anyhow::Result<()> {
             &["endpoints", "names", "endpoint_entries"][..],
         ),
         (
-            "skip-deletions,keep-forwarding-entries",
+            "skip-deletions,keep-forwarding-entries,keep-lost-claims",
             "3s",
-            &["kernels", "subscribers"],
+            &["kernels", "subscribers", "claims"],
         ),
         (
             "skip-failures,log-error,ignore-min-nodes,skip-expiry",

@@ -1,6 +1,7 @@
-//! Entries that end with their endpoint, or after a time.
+//! Entries that end with their endpoint, after a time, or with a later entry.
 
 use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, until};
+use weft::api::http::types::PutEntries;
 
 use crate::{
     WEFT,
@@ -164,6 +165,96 @@ async fn rollback_ends_temporary_entries_for_good() -> anyhow::Result<()> {
 
         until_entries(&cluster, "app", "t", &["c=1"]).await?;
     }
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn claim_outlasts_a_crash_but_not_a_later_claim() -> anyhow::Result<()> {
+    let mut cluster = with_network(2).await?;
+    for network in ["app", "_cluster"] {
+        for key in ["lost-running", "lost-stopped", "kept"] {
+            succeed(
+                &cluster[1],
+                &format!("table put {network} t {key} old --claim --wait"),
+            )
+            .await?;
+        }
+        cluster[0]
+            .run_line(&format!("table put {network} t kept new"))
+            .await?
+            .refused(5, &["n2"])?;
+    }
+    let entry = "PUT /v1/networks/app/tables/t/entries?key=lost-running";
+    for (body, status) in [
+        (r#"{"value":"old","claim":true,"mode":"create"}"#, 400),
+        (r#"{"value":"old","claim":true}"#, 204),
+    ] {
+        for node in [&cluster[0], &cluster[1]] {
+            assert_eq!(request(node, entry, body).await?.0, status);
+        }
+    }
+    crash(&mut cluster[1]).await?;
+    let claim = async |node: &Node, key: &str| {
+        for network in ["app", "_cluster"] {
+            succeed(node, &format!("table put {network} t {key} new --claim")).await?;
+        }
+        anyhow::Ok(())
+    };
+
+    claim(&cluster[0], "lost-running").await?;
+    cluster[1].kill().await?;
+    claim(&cluster[0], "lost-stopped").await?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+
+    for network in ["app", "_cluster"] {
+        until_entries(
+            &cluster,
+            network,
+            "t",
+            &["kept=old", "lost-running=new", "lost-stopped=new"],
+        )
+        .await?;
+        for key in ["lost-running", "lost-stopped"] {
+            succeed(&cluster[0], &format!("table rm {network} t {key} --wait")).await?;
+        }
+        until_entries(&cluster, network, "t", &["kept=old"]).await?;
+    }
+    crash(&mut cluster[1]).await?;
+    for network in ["app", "_cluster"] {
+        until_entries(&cluster, network, "t", &["kept=old"]).await?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of release 0.5.0"]
+async fn earlier_release_shows_claims_refuses_its_own_and_keeps_their_entries() -> anyhow::Result<()>
+{
+    let mut cluster = with_network(2).await?;
+    succeed(&cluster[1], "table put app t a old --claim").await?;
+    succeed(&cluster[1], "table put app t b old --claim --ttl 1h --wait").await?;
+
+    cluster[1]
+        .restart_with(Release("0.5.0").program()?.as_ref())
+        .await?;
+
+    until_entries(&cluster, "app", "t", &["a=old", "b=old"]).await?;
+    succeed(&cluster[0], "table put app t a new --claim").await?;
+    until_entries(&cluster, "app", "t", &["a=new", "b=old"]).await?;
+    let mut request = PutEntries::new([("c".into(), "".into())]);
+    request.claim = true;
+    let refused = cluster[1]
+        .client()
+        .put_all("app", "t", &request)
+        .await
+        .unwrap_err();
+    assert!(refused.to_string().contains("0.6.0 or later"), "{refused}");
+
+    cluster[1].restart_with(WEFT.as_ref()).await?;
+    until_entries(&cluster, "app", "t", &["a=new", "b=old"]).await?;
+    succeed(&cluster[0], "table rm app t a").await?;
+    until_entries(&cluster, "app", "t", &["b=old"]).await?;
     cluster.end().await
 }
 

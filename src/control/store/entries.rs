@@ -4,6 +4,8 @@
 //! such an entry permanent. The entries of the built-in network are in another such table, whatever their lifetime: releases before
 //! 0.6.0 would publish them in a network that they do not know.
 //!
+//! A further table marks the claims. For releases before 0.6.0 they are ordinary entries.
+//!
 //! **Invariants:** a key is in only one of the two kinds. The transaction that stores the leave of an endpoint removes its entries.
 
 use std::{collections::BTreeSet, ops::Range};
@@ -25,12 +27,14 @@ type Raw = &'static [u8];
 
 /// The values of permanent entries by their address: (network, table, key).
 pub(super) const ENTRIES: TableDefinition<'_, Raw, Raw> = TableDefinition::new("weft_entries");
-/// A [`StoredValue`] for each other entry, by its address.
+/// The value, the time and the lifetime of each other entry, by its address.
 pub(super) const TEMPORARY: TableDefinition<'_, Raw, Raw> =
     TableDefinition::new("weft_temporary_entries");
 /// The same for all entries of the built-in network.
 pub(super) const BUILT_IN: TableDefinition<'_, Raw, Raw> =
     TableDefinition::new("weft_built_in_entries");
+/// The times of the claims, by their address. An entry with another time was written by an earlier release, and is no claim.
+pub(super) const CLAIMS: TableDefinition<'_, Raw, u64> = TableDefinition::new("weft_claims");
 /// The addresses of temporary entries by their endpoint.
 const BY_ENDPOINT: TableDefinition<'_, (u128, Raw), ()> =
     TableDefinition::new("weft_entries_by_endpoint");
@@ -51,38 +55,37 @@ impl Store {
         })
     }
 
-    /// Returns such entries of one network, with their times.
+    /// Returns all entries of a network, including expired ones.
     #[doc(hidden)]
-    pub fn timed_entries(&self, network: NetworkId) -> Result<Vec<(TableEntry, Hlc)>, StoreError> {
-        let Range { start, end } = addresses_in(network);
-        self.read(|transaction| {
-            let mut entries = Vec::new();
-            let table = transaction.open_table(ENTRIES)?;
-            let times = transaction.open_table(ENTRY_TIMES)?;
-            for row in table.range(start.as_slice()..end.as_slice())? {
-                let (address, value) = row?;
-                entries.push(with_time(&times, address.value(), value.value())?);
-            }
-            Ok(entries)
-        })
-    }
-
-    /// Returns the other entries of a network, including expired ones. These are all entries of the built-in network.
-    #[doc(hidden)]
-    pub fn temporary_entries(
+    pub fn stored_entries(
         &self,
         network: NetworkId,
     ) -> Result<Vec<(TableName, Key, StoredValue)>, StoreError> {
         let Range { start, end } = addresses_in(network);
         self.read(|transaction| {
             let mut entries = Vec::new();
+            let addresses = start.as_slice()..end.as_slice();
+            let times = transaction.open_table(ENTRY_TIMES)?;
+            let claims = transaction.open_table(CLAIMS)?;
+            let mut add = |address: &[u8], mut content: StoredValue| {
+                let (_, table, key): (NetworkId, _, _) = codec::decode(address)?;
+                content.is_claim = claims
+                    .get(address)?
+                    .is_some_and(|time| time.value() == content.written.0);
+                entries.push((table, key, content));
+                Ok::<_, StorageFault>(())
+            };
+            for row in transaction.open_table(ENTRIES)?.range(addresses.clone())? {
+                let (address, value) = row?;
+                let (entry, written) = with_time(&times, address.value(), value.value())?;
+                add(address.value(), permanent(entry.value, written))?;
+            }
             for row in transaction
                 .open_table(values_of(network))?
-                .range(start.as_slice()..end.as_slice())?
+                .range(addresses)?
             {
                 let (address, content) = row?;
-                let (_, table, key): (NetworkId, _, _) = codec::decode(address.value())?;
-                entries.push((table, key, codec::decode(content.value())?));
+                add(address.value(), decode_temporary(content.value())?)?;
             }
             Ok(entries)
         })
@@ -126,7 +129,7 @@ impl Store {
             else {
                 return Ok(None);
             };
-            let StoredValue { value, written, .. } = codec::decode(content.value())?;
+            let StoredValue { value, written, .. } = decode_temporary(content.value())?;
             Ok(Some((
                 TableEntry {
                     table: table.clone(),
@@ -152,11 +155,7 @@ impl Store {
         written: Hlc,
     ) -> Result<(), StoreError> {
         let TableEntry { table, key, value } = entry.clone();
-        let content = Some(StoredValue {
-            value,
-            written,
-            lifetime: EntryLifetime::default(),
-        });
+        let content = Some(permanent(value, written));
         self.write_entries(
             network,
             &[EntryWrite {
@@ -204,7 +203,11 @@ impl Store {
                 });
                 let permanent = write.content.as_ref().filter(|_| temporary.is_none());
                 let former = tables.replace_permanent(&address, permanent)?;
-                let content = former.or(tables.replace_temporary(&address, temporary)?);
+                let mut content = former.or(tables.replace_temporary(&address, temporary)?);
+                let claimed = tables.replace_claim(&address, write.content.as_ref())?;
+                if let Some(former) = &mut content {
+                    former.is_claim = claimed == Some(former.written);
+                }
                 undo.push(EntryWrite {
                     content,
                     ..write.clone()
@@ -224,6 +227,8 @@ impl Store {
                 let mut table = transaction.open_table(table)?;
                 table.retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
             }
+            let mut claims = transaction.open_table(CLAIMS)?;
+            claims.retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
             let mut by_endpoint = transaction.open_table(BY_ENDPOINT)?;
             by_endpoint.retain(|(_, address), ()| !address.starts_with(&start))?;
             Ok(())
@@ -236,6 +241,7 @@ struct EntryTables<'a> {
     times: Table<'a, Raw, Raw>,
     temporary: Table<'a, Raw, Raw>,
     by_endpoint: Table<'a, (u128, Raw), ()>,
+    claims: Table<'a, Raw, u64>,
 }
 
 impl<'a> EntryTables<'a> {
@@ -245,7 +251,21 @@ impl<'a> EntryTables<'a> {
             times: transaction.open_table(ENTRY_TIMES)?,
             temporary: transaction.open_table(values_of(network))?,
             by_endpoint: transaction.open_table(BY_ENDPOINT)?,
+            claims: transaction.open_table(CLAIMS)?,
         })
+    }
+
+    /// Returns the time of the former claim.
+    fn replace_claim(
+        &mut self,
+        address: &[u8],
+        content: Option<&StoredValue>,
+    ) -> Result<Option<Hlc>, StorageFault> {
+        let former = match content.filter(|content| content.is_claim) {
+            Some(claim) => self.claims.insert(address, claim.written.0)?,
+            None => self.claims.remove(address)?,
+        };
+        Ok(former.map(|time| Hlc(time.value())))
     }
 
     /// Returns the former content.
@@ -265,11 +285,7 @@ impl<'a> EntryTables<'a> {
             .map(|value| with_time(&self.times, address, value.value()))
             .transpose()?;
         times.write(&mut self.times, address)?;
-        Ok(former.map(|(entry, written)| StoredValue {
-            value: entry.value,
-            written,
-            lifetime: EntryLifetime::default(),
-        }))
+        Ok(former.map(|(entry, written)| permanent(entry.value, written)))
     }
 
     /// Returns the former content.
@@ -281,11 +297,11 @@ impl<'a> EntryTables<'a> {
         let former = match content {
             Some(content) => self
                 .temporary
-                .insert(address, codec::encode(content).as_slice())?,
+                .insert(address, encode_temporary(content).as_slice())?,
             None => self.temporary.remove(address)?,
         };
         let former: Option<StoredValue> = former
-            .map(|bytes| codec::decode(bytes.value()))
+            .map(|bytes| decode_temporary(bytes.value()))
             .transpose()?;
         if let Some(endpoint) = former.as_ref().and_then(|former| former.lifetime.endpoint) {
             self.by_endpoint.remove((endpoint.0, address))?;
@@ -302,7 +318,28 @@ pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), Storag
     EntryTables::open(transaction, NetworkId::BUILT_IN).map(drop)
 }
 
-/// Returns the table with the [`StoredValue`]s of a network.
+fn permanent(value: Value, written: Hlc) -> StoredValue {
+    StoredValue {
+        value,
+        written,
+        lifetime: EntryLifetime::default(),
+        is_claim: false,
+    }
+}
+
+fn encode_temporary(content: &StoredValue) -> Vec<u8> {
+    codec::encode(&(&content.value, content.written, &content.lifetime))
+}
+
+fn decode_temporary(bytes: &[u8]) -> Result<StoredValue, StorageFault> {
+    let (value, written, lifetime) = codec::decode(bytes)?;
+    Ok(StoredValue {
+        lifetime,
+        ..permanent(value, written)
+    })
+}
+
+/// Returns the table with the temporary entries of a network.
 fn values_of(network: NetworkId) -> TableDefinition<'static, Raw, Raw> {
     if network == NetworkId::BUILT_IN {
         BUILT_IN
@@ -320,9 +357,10 @@ pub(super) fn remove_of_endpoint(
     // No encoded number begins with this byte.
     let all = (endpoint.0, [].as_slice())..(endpoint.0, [u8::MAX].as_slice());
     for row in by_endpoint.extract_from_if(all, |_, ()| true)? {
-        transaction
-            .open_table(TEMPORARY)?
-            .remove(row?.0.value().1)?;
+        let (key, _) = row?;
+        let (_, address) = key.value();
+        transaction.open_table(TEMPORARY)?.remove(address)?;
+        transaction.open_table(CLAIMS)?.remove(address)?;
     }
     Ok(())
 }
@@ -399,9 +437,13 @@ mod tests {
         drop(store);
         let store = Store::open(directory.path()).unwrap();
 
+        let stored = store.stored_entries(NETWORK).unwrap().into_iter();
         assert_eq!(
-            store.timed_entries(NETWORK).unwrap(),
-            [(entry("a", "old"), Hlc(7)), (entry("b", "new"), Hlc(0))]
+            Vec::from_iter(stored.map(|(.., content)| (content.value, content.written))),
+            [
+                (entry("a", "old").value, Hlc(7)),
+                (entry("b", "new").value, Hlc(0))
+            ]
         );
         let rows = store.read(|transaction| Ok(transaction.open_table(ENTRY_TIMES)?.len()?));
         assert_eq!(rows.unwrap(), 3);
@@ -421,7 +463,7 @@ mod tests {
 
         assert_eq!(store.networks_with_entries().unwrap(), networks.into());
         for (removed, network) in networks.into_iter().enumerate() {
-            assert_eq!(store.timed_entries(network).unwrap().len(), 2);
+            assert_eq!(store.stored_entries(network).unwrap().len(), 2);
             store.remove_entries(network).unwrap();
 
             let left = 2 * (networks.len() - removed - 1);
@@ -459,21 +501,16 @@ mod tests {
     #[test]
     fn returned_writes_restore_both_kinds() {
         let store = Store::in_memory().unwrap();
-        let content = || {
-            (
-                store.timed_entries(NETWORK).unwrap(),
-                store.temporary_entries(NETWORK).unwrap(),
-            )
-        };
+        let content = || store.stored_entries(NETWORK).unwrap();
         store
-            .write_entries(NETWORK, &[write("a", None), write("b", Some(1))])
+            .write_entries(NETWORK, &[claim("a", None), write("b", Some(1))])
             .unwrap();
         let before = content();
 
         let writes = [
             write("a", Some(1)),
             write("a", Some(2)),
-            write("b", None),
+            claim("b", None),
             write("c", None),
         ];
         let undo = store.write_entries(NETWORK, &writes).unwrap();
@@ -487,7 +524,33 @@ mod tests {
         let mut content = write("a", Some(3)).content.unwrap();
         content.lifetime.period = Some(UnixMillis(4)..UnixMillis(5));
 
-        assert_eq!(codec::encode(&content), [1, b'v', 7, 1, 3, 1, 4, 5]);
+        assert_eq!(encode_temporary(&content), [1, b'v', 7, 1, 3, 1, 4, 5]);
+    }
+
+    #[test]
+    fn claims_of_both_kinds_are_kept_when_the_node_joins_again() {
+        let store = Store::in_memory().unwrap();
+        let writes = [
+            claim("a", None),
+            write("b", None),
+            claim("c", Some(1)),
+            write("d", Some(1)),
+        ];
+        store.write_entries(NETWORK, &writes).unwrap();
+
+        store.clear_membership().unwrap();
+
+        let stored = store.stored_entries(NETWORK).unwrap().into_iter();
+        assert_eq!(
+            Vec::from_iter(stored.map(|(.., content)| content.is_claim)),
+            [true, false, true, false]
+        );
+    }
+
+    fn claim(key: &str, endpoint: Option<u128>) -> EntryWrite {
+        let mut write = write(key, endpoint);
+        write.content.as_mut().unwrap().is_claim = true;
+        write
     }
 
     fn write(key: &str, endpoint: Option<u128>) -> EntryWrite {
@@ -500,9 +563,8 @@ mod tests {
             table,
             key,
             content: Some(StoredValue {
-                value,
-                written: Hlc(7),
                 lifetime,
+                ..permanent(value, Hlc(7))
             }),
         }
     }

@@ -323,6 +323,7 @@ impl Store {
             write_times::ENTRY_TIMES.name(),
             entries::TEMPORARY.name(),
             entries::BUILT_IN.name(),
+            entries::CLAIMS.name(),
             entries::TEMPORARY_AS_OF.name(),
             decisions::NETWORKS.name(),
         ])?;

@@ -195,13 +195,13 @@ impl Handle {
         Ok(written.await??)
     }
 
-    /// Checks that this node may write these entries, and returns their timestamp for [`Self::put_timed`].
+    /// Checks that this node may write these entries, and returns their timestamp for [`Self::put_timed`]. A claim has no mode.
     #[doc(hidden)]
     pub async fn prepare_put(
         &self,
         network: NetworkId,
         entries: Vec<TableEntry>,
-        mode: PutMode,
+        mode: Option<PutMode>,
     ) -> Result<Hlc, PutError> {
         let entries = Arc::new(entries);
         loop {

@@ -75,6 +75,7 @@ pub(super) async fn run(
             value,
             create,
             update,
+            claim,
             ttl,
             endpoint,
             wait,
@@ -86,7 +87,7 @@ pub(super) async fn run(
             };
             let value = read_value(&value, at.encoding())?;
             let began = Instant::now();
-            if ttl.is_none() && endpoint.is_none() {
+            if ttl.is_none() && endpoint.is_none() && !claim {
                 client
                     .put_with(
                         &at.network,
@@ -100,6 +101,7 @@ pub(super) async fn run(
                 request.mode = mode;
                 request.ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
                 request.endpoint = endpoint;
+                request.claim = claim;
                 client.put_all(&at.network, &at.table, &request).await?;
             }
             return confirm(client, output, (&at, "put"), wait, began).await;

@@ -4,10 +4,8 @@ use weft_agent::{
     members::MemberStore,
     tables::{EntryStore, Reply},
 };
-use weft_state::model::{
-    Key, Labels, Name, NetworkId, NetworkRecord, NodeId, TableEntry, TableName,
-};
-use weft_store::{EntryLifetime, EntryWrite, Store, StoreError, StoredValue};
+use weft_state::model::{Key, Labels, Name, NetworkId, NetworkRecord, NodeId, TableName};
+use weft_store::{EntryWrite, Store, StoreError, StoredValue};
 
 use super::local_store::LocalStore;
 
@@ -22,22 +20,7 @@ impl LocalStore {
 
 impl EntryStore for LocalStore {
     fn entries(&self, network: NetworkId) -> Reply<'_, Vec<(TableName, Key, StoredValue)>> {
-        self.reply(move |store| {
-            let permanent = store.timed_entries(network)?.into_iter();
-            let permanent = permanent.map(|(TableEntry { table, key, value }, written)| {
-                let lifetime = EntryLifetime::default();
-                (
-                    table,
-                    key,
-                    StoredValue {
-                        value,
-                        written,
-                        lifetime,
-                    },
-                )
-            });
-            Ok(permanent.chain(store.temporary_entries(network)?).collect())
-        })
+        self.reply(move |store| store.stored_entries(network))
     }
 
     fn contains(&self, network: NetworkId, table: TableName, key: Key) -> Reply<'_, bool> {

@@ -195,7 +195,7 @@ impl EntryPublisher {
             let network = now.record.network;
             let prepared = self
                 .handle
-                .prepare_put(network, new.clone(), PutMode::Upsert)
+                .prepare_put(network, new.clone(), Some(PutMode::Upsert))
                 .await;
             if let Err(PutError::Write(WriteError::NotOwner { .. })) = prepared {
                 self.log_refused_keys(&now.record, &new).await;
@@ -212,9 +212,9 @@ impl EntryPublisher {
     async fn log_refused_keys(&self, endpoint: &EndpointRecord, entries: &[TableEntry]) {
         let network = endpoint.network;
         for entry in entries {
-            let prepared = self
-                .handle
-                .prepare_put(network, vec![entry.clone()], PutMode::Upsert);
+            let prepared =
+                self.handle
+                    .prepare_put(network, vec![entry.clone()], Some(PutMode::Upsert));
             if let Err(PutError::Write(WriteError::NotOwner { owner })) = prepared.await {
                 let key = String::from_utf8_lossy(entry.key.as_bytes());
                 tracing::warn!(%network, endpoint = %endpoint.name, table = %entry.table, ?key, %owner, "key of an endpoint belongs to another node, refused");

@@ -1,4 +1,4 @@
-//! Removes expired entries. Other nodes receive an ordinary deletion.
+//! Removes expired entries, and [claims](super::claims) that have ended. Other nodes receive an ordinary deletion.
 //!
 //! A running node measures a TTL with a monotonic clock that also counts a suspend. Only a start needs the wall clock.
 
@@ -59,11 +59,9 @@ impl EntryExpiry {
         let now = boot_time();
         let mut entries = Vec::new();
         for (table, key, content) in stored {
-            let rest = content.lifetime.period.map(|period| rest_of(&period, wall));
-            let end = EntryEnd {
-                deadline: rest.map(|rest| now + rest),
-                endpoint: content.lifetime.endpoint,
-            };
+            let period = content.lifetime.period.as_ref();
+            let rest = period.map(|period| rest_of(period, wall));
+            let end = EntryEnd::of(&content, rest.map(|rest| now + rest));
             self.agent
                 .temporary_entries
                 .set((network, table.clone(), key.clone()), end);
@@ -94,6 +92,17 @@ impl EntryExpiry {
                 unfinished.clear();
             }
             tokio::select! {
+                biased;
+                () = sleep_until(withdraw_at), if !unfinished.is_empty() => {
+                    self.withdraw(std::mem::take(&mut unfinished)).await;
+                }
+                Some(network) = running.next() => {
+                    let mut places = waiting.remove(&network).unwrap_or_default();
+                    if !places.is_empty() {
+                        waiting.insert(network, places.split_off(places.len().min(BATCH_MAX)));
+                        running.push(self.expire(network, places));
+                    }
+                }
                 due = self.agent.temporary_entries.next_due(), if !self.agent.defects.is_active("skip-expiry") => {
                     if unfinished.is_empty() {
                         withdraw_at = Instant::now() + WITHDRAW_AFTER;
@@ -107,16 +116,6 @@ impl EntryExpiry {
                             running.push(self.expire(place.0, vec![place]));
                         }
                     }
-                }
-                Some(network) = running.next() => {
-                    let mut places = waiting.remove(&network).unwrap_or_default();
-                    if !places.is_empty() {
-                        waiting.insert(network, places.split_off(places.len().min(BATCH_MAX)));
-                        running.push(self.expire(network, places));
-                    }
-                }
-                () = sleep_until(withdraw_at), if !unfinished.is_empty() => {
-                    self.withdraw(std::mem::take(&mut unfinished)).await;
                 }
                 else => return Ok(()),
             }

@@ -2,6 +2,7 @@
 
 mod barrier;
 mod built_in;
+mod claims;
 mod commit_delay;
 mod expiry;
 mod extensions;
@@ -14,6 +15,7 @@ mod writer;
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::try_join;
 use serde::{Deserialize, Serialize};
 use weft_protocol::{
     front_end::FrontEnd,
@@ -70,9 +72,10 @@ impl Tables {
         }
     }
 
-    /// Removes expired entries until the node stops.
+    /// Removes expired entries and lost claims until the node stops.
     pub async fn run_expiry(self) -> Result<(), Stopped> {
-        self.expiry.run().await
+        try_join(self.expiry.run(), claims::end_lost(&self.agent)).await?;
+        Ok(())
     }
 
     /// Lists the tables of a network that have entries.
@@ -133,7 +136,7 @@ impl Tables {
         entries: Vec<(Key, Value)>,
         options: PutOptions,
     ) -> Result<(), AgentError> {
-        let mode = options.mode;
+        let condition = options.condition();
         let operation = TableOperation::put(entries, options)?;
         let written = match self.networks_for(network).await? {
             Some(networks) => {
@@ -143,11 +146,20 @@ impl Tables {
             None => WrittenNetwork::BuiltIn,
         };
         let readiness = &self.agent.readiness;
-        match mode {
-            PutMode::Upsert => readiness.wait_during_start(written.id()).await?,
-            PutMode::Create | PutMode::Update => readiness.require(written.id(), network).await?,
+        if condition == Some(PutMode::Upsert) {
+            readiness.wait_during_start(written.id()).await?;
+        } else {
+            readiness.require(written.id(), network).await?;
         }
-        self.agent.namesakes.until_predecessors_are_down().await?;
+        if condition.is_some() {
+            self.agent.namesakes.until_predecessors_are_down().await?;
+        } else {
+            // A claim must be later than the entries that a returning member has written meanwhile.
+            self.agent
+                .handle
+                .until_caught_up(Some(written.id()))
+                .await?;
+        }
         self.write(network, written, table, operation).await
     }
 

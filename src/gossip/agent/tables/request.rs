@@ -20,9 +20,18 @@ const TTL_RANGE: RangeInclusive<Duration> =
 #[derive(Clone, Debug, Default)]
 pub struct PutOptions {
     pub mode: PutMode,
+    /// Takes the keys from any owner, whatever the mode.
+    pub is_claim: bool,
     pub ttl: Option<Duration>,
     /// The name or the id of a joined endpoint of this node.
     pub endpoint: Option<String>,
+}
+
+impl PutOptions {
+    /// Returns `None` for a claim, which requires nothing of the visible entry.
+    pub(super) fn condition(&self) -> Option<PutMode> {
+        (!self.is_claim).then_some(self.mode)
+    }
 }
 
 /// A part of a table, in the order of the keys.
@@ -94,6 +103,10 @@ impl TableOperation {
             Self::Put(entries, _) => bytes_of(entries),
             Self::Remove(key) => key.as_bytes().len(),
         }
+    }
+
+    pub(super) fn is_claim(&self) -> bool {
+        matches!(self, Self::Put(_, options) if options.is_claim)
     }
 
     /// Returns whether its effect depends on this node's previous write of its keys.

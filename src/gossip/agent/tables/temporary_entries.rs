@@ -1,4 +1,4 @@
-//! The entries of this node that end at a deadline, or with an endpoint.
+//! The entries of this node that end at a deadline, with an endpoint, or with a later entry of another node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-use weft_protocol::model::{EndpointId, NetworkId};
+use weft_protocol::{
+    model::{EndpointId, Hlc, NetworkId},
+    tables::StoredValue,
+};
 use weft_transport::clock::boot_time;
 
 use super::pending_removals::Place;
@@ -25,15 +28,29 @@ pub struct EntryEnd {
     /// A [`boot_time`].
     pub deadline: Option<Instant>,
     pub endpoint: Option<EndpointId>,
+    /// The time of a claim.
+    pub claimed: Option<Hlc>,
+}
+
+impl EntryEnd {
+    pub(super) fn of(content: &StoredValue, deadline: Option<Instant>) -> Self {
+        Self {
+            deadline,
+            endpoint: content.lifetime.endpoint,
+            claimed: content.is_claim.then_some(content.written),
+        }
+    }
 }
 
 /// An index of such entries. The database limits their number.
 ///
-/// **Invariant:** the end of an entry changes only under the lock of its network's entries.
+/// **Invariant:** the end of an entry changes only under the lock of its network's entries. The exception is a lost claim, whose
+/// deadline is set at any time. A write may overwrite that, so each written claim is compared again.
 #[derive(Default)]
 pub struct TemporaryEntries {
     index: Mutex<EndIndex>,
     first_deadline_changed: Notify,
+    has_unchecked_claim: Notify,
     /// Shared while a writer publishes entries and sets their ends. It is never held across an access to the disk.
     pub publishing: RwLock<()>,
 }
@@ -45,11 +62,16 @@ struct EndIndex {
     by_endpoint: BTreeMap<EndpointId, BTreeSet<Place>>,
     /// Expired entries that are no longer published, although they are still on disk.
     withdrawn: BTreeSet<Place>,
+    claims: BTreeSet<Place>,
+    /// The claims that were not compared with the visible entry since their last write.
+    unchecked_claims: BTreeSet<Place>,
 }
 
 impl EndIndex {
     fn remove(&mut self, place: &Place) {
         self.withdrawn.remove(place);
+        self.claims.remove(place);
+        self.unchecked_claims.remove(place);
         let end = self.ends.remove(place).unwrap_or_default();
         if let Some(deadline) = end.deadline {
             self.by_deadline.remove(&(deadline, place.clone()));
@@ -102,9 +124,48 @@ impl TemporaryEntries {
                 .or_default()
                 .insert(place.clone());
         }
+        if end.claimed.is_some() {
+            index.claims.insert(place.clone());
+            index.unchecked_claims.insert(place.clone());
+            self.has_unchecked_claim.notify_one();
+        }
         if end != EntryEnd::default() {
             index.ends.insert(place, end);
         }
+    }
+
+    /// Lets a claim expire now, if `is_lost` accepts its time.
+    pub(super) fn end_claim_if(&self, place: Place, is_lost: impl FnOnce(Hlc) -> bool) {
+        let index = &mut *self.index();
+        let end = index.ends.get_mut(&place);
+        let Some(end) = end.filter(|end| end.claimed.is_some_and(is_lost)) else {
+            return;
+        };
+        let now = boot_time();
+        if let Some(former) = end.deadline.replace(now) {
+            index.by_deadline.remove(&(former, place.clone()));
+        }
+        index.by_deadline.insert((now, place));
+        self.first_deadline_changed.notify_one();
+    }
+
+    pub(super) fn has_claims(&self) -> bool {
+        !self.index().claims.is_empty()
+    }
+
+    pub(super) fn mark_claims_unchecked(&self) {
+        let mut index = self.index();
+        index.unchecked_claims = index.claims.clone();
+    }
+
+    /// Waits for unchecked claims, and returns up to `limit` of them, each once. Cancel-safe.
+    pub(super) async fn next_unchecked_claims(&self, limit: usize) -> Vec<Place> {
+        while self.index().unchecked_claims.is_empty() {
+            self.has_unchecked_claim.notified().await;
+        }
+        let mut index = self.index();
+        let places = std::iter::from_fn(|| index.unchecked_claims.pop_first());
+        places.take(limit).collect()
     }
 
     /// Removes and returns the entries of an endpoint that has left.
@@ -121,6 +182,7 @@ impl TemporaryEntries {
         let mut index = self.index();
         index.ends.retain(|place, _| place.0 != network);
         index.by_deadline.retain(|(_, place)| place.0 != network);
+        index.claims.retain(|place| place.0 != network);
     }
 
     /// Waits for expired entries, and returns each once. They may be renewed before the caller has the lock. Cancel-safe.
@@ -166,7 +228,7 @@ mod tests {
         let start = boot_time();
         let after = |seconds| EntryEnd {
             deadline: Some(start + Duration::from_secs(seconds)),
-            endpoint: None,
+            ..EntryEnd::default()
         };
         let place = |key: &str| {
             (

@@ -136,12 +136,15 @@ impl TableWriter {
         let mut queues = self.queues();
         let mut queue = queues.remove(&network).unwrap_or_default();
         let mut written = BTreeSet::new();
+        let mut has_claim = false;
         let mut count = 0;
         let mut bytes = 0;
         let fitting = queue.iter().take_while(|request| {
             let keys = request.operation.keys(&request.table);
-            let is_dependent =
-                request.operation.is_conditional() && keys.iter().any(|key| written.contains(key));
+            // A put keeps a claim, so it depends on one too.
+            let is_dependent = (request.operation.is_conditional() || has_claim)
+                && keys.iter().any(|key| written.contains(key));
+            has_claim |= request.operation.is_claim();
             count += keys.len();
             bytes += request.operation.bytes();
             written.extend(keys);
@@ -257,7 +260,9 @@ impl TableWriter {
             key,
             value,
         }));
-        let written = self.prepare(network.id(), &entries, options.mode).await?;
+        let written = self
+            .prepare(network.id(), &entries, options.condition())
+            .await?;
         let visible = match options.ttl {
             Some(_) => {
                 self.agent
@@ -279,10 +284,13 @@ impl TableWriter {
                 .map(|(TableEntry { table, key, value }, visible)| {
                     let renewed = visible.filter(|visible| visible.ours && visible.value == value);
                     let written = renewed.as_ref().map_or(written, |visible| visible.written);
+                    let place = (network.id(), table.clone(), key.clone());
+                    let former = self.agent.temporary_entries.get(&place);
                     let content = Some(StoredValue {
                         value,
                         written,
                         lifetime: lifetime.clone(),
+                        is_claim: options.is_claim || former.claimed.is_some(),
                     });
                     CheckedWrite {
                         stored: EntryWrite {
@@ -302,7 +310,7 @@ impl TableWriter {
         &self,
         network: NetworkId,
         entries: &[TableEntry],
-        mode: PutMode,
+        mode: Option<PutMode>,
     ) -> Result<Hlc, AgentError> {
         let prepared = self
             .agent
@@ -390,15 +398,12 @@ impl TableWriter {
         let now = boot_time();
         for CheckedWrite { stored, ttl, .. } in writes {
             let place = (network, stored.table, stored.key);
-            let endpoint = stored.content.and_then(|content| content.lifetime.endpoint);
+            let deadline = ttl.map(|ttl| now + ttl);
+            let end = stored
+                .content
+                .map(|content| EntryEnd::of(&content, deadline));
             self.agent.removals.cancel(&place);
-            temporary.set(
-                place,
-                EntryEnd {
-                    deadline: ttl.map(|ttl| now + ttl),
-                    endpoint,
-                },
-            );
+            temporary.set(place, end.unwrap_or_default());
         }
         self.agent
             .removals

@@ -42,11 +42,11 @@ impl NetDb {
         value: &Value,
         mode: PutMode,
     ) -> Result<WriteId, WriteError> {
-        let written = self.prepare_put(now, address, mode)?;
+        let written = self.prepare_put(now, address, Some(mode))?;
         self.put_at(now, address, value, written)
     }
 
-    /// The first step of [`Self::put`]: checks the mode, and returns the timestamp for the entry.
+    /// The first step of [`Self::put`]: checks the mode, and returns the timestamp for the entry. A claim has no mode.
     ///
     /// It is later than that of each entry which other owners have for the key, whatever their clocks show. So an owner that is down
     /// does not replace the new value when it returns.
@@ -54,7 +54,7 @@ impl NetDb {
         &mut self,
         now: Now,
         address: (NetworkId, &TableName, &Key),
-        mode: PutMode,
+        mode: Option<PutMode>,
     ) -> Result<Hlc, WriteError> {
         let (network, table, key) = address;
         let replica = self.store.replica(network);
@@ -63,13 +63,18 @@ impl NetDb {
         let is_returning = |log: &LogId| self.store.returning().contains(log);
         let owner = replica.owner_including(table.as_str(), key.as_bytes(), is_returning);
         match (mode, owner) {
-            (PutMode::Create, Some(owner)) => return Err(WriteError::AlreadyExists { owner }),
-            (PutMode::Update, None) => return Err(WriteError::NotFound),
-            (PutMode::Update | PutMode::Upsert, Some(owner)) if owner != self.store.our_id() => {
+            (Some(PutMode::Create), Some(owner)) => {
+                return Err(WriteError::AlreadyExists { owner });
+            }
+            (Some(PutMode::Update), None) => return Err(WriteError::NotFound),
+            (Some(PutMode::Update | PutMode::Upsert), Some(owner))
+                if owner != self.store.our_id() =>
+            {
                 return Err(WriteError::NotOwner { owner });
             }
-            (PutMode::Create | PutMode::Upsert, None)
-            | (PutMode::Update | PutMode::Upsert, Some(_)) => {}
+            (Some(PutMode::Create | PutMode::Upsert), None)
+            | (Some(PutMode::Update | PutMode::Upsert), Some(_))
+            | (None, _) => {}
         }
         if !replica.has_room_for(table) {
             return Err(WriteError::Backpressure);

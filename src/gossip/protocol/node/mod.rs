@@ -545,7 +545,7 @@ impl Node {
         &mut self,
         now: Now,
         address: (NetworkId, &TableName, &Key),
-        mode: PutMode,
+        mode: Option<PutMode>,
     ) -> Result<Hlc, WriteError> {
         self.netdb.prepare_put(now, address, mode)
     }

@@ -96,7 +96,7 @@ fn first_write_with_a_wrong_clock_waits_for_the_time_of_the_majority() {
     assert!(!started.poll_clock_comparison(wrong));
     let table = TableName::new("t").unwrap();
     let address = (APP, &table, &Key::new(&b"k"[..]).unwrap());
-    let written = started.prepare_put(wrong, address, netdb::PutMode::Create);
+    let written = started.prepare_put(wrong, address, Some(netdb::PutMode::Create));
     assert_eq!(written.unwrap().wall(), at(0).wall);
 }
 

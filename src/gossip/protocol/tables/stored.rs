@@ -1,4 +1,4 @@
-//! The entries of this node as it keeps them for its next start. Their encoding is part of the data format.
+//! The entries of this node as it keeps them for its next start.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 use crate::model::{EndpointId, Hlc, Key, TableName, UnixMillis, Value};
 
-/// What ends an entry, apart from its deletion.
+/// What ends an entry, apart from its deletion. Its encoding is part of the data format.
 #[doc(hidden)]
 #[derive(Clone, Default, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct EntryLifetime {
@@ -18,11 +18,13 @@ pub struct EntryLifetime {
 
 /// The content of an entry.
 #[doc(hidden)]
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredValue {
     pub value: Value,
     pub written: Hlc,
     pub lifetime: EntryLifetime,
+    /// Whether a later entry of another node ends it.
+    pub is_claim: bool,
 }
 
 /// The new content of a key; `None` removes it.

@@ -432,7 +432,7 @@ impl Client {
             .await
     }
 
-    /// Writes several entries of this node, or entries that expire or end with an endpoint.
+    /// Writes several entries of this node, claims, or entries that expire or end with an endpoint.
     pub async fn put_all(
         &self,
         network: &str,
@@ -444,12 +444,18 @@ impl Client {
             .send_without_reply(Method::POST, &uri, Some(entries))
             .await
         {
-            Err(ClientError::Refused(failure)) if failure.code == Code::MethodNotAllowed => {
-                Err(Failure::new(
-                    failure.code,
-                    "this write needs a daemon of weft 0.5.0 or later: upgrade and restart it",
-                )
-                .into())
+            Err(ClientError::Refused(failure)) if failure.code == Code::MethodNotAllowed => Err(
+                needs_release(failure.code, if entries.claim { "0.6.0" } else { "0.5.0" }),
+            ),
+            Err(ClientError::Refused(failure))
+                if failure.code == Code::BadRequest
+                    && entries.claim
+                    && self
+                        .status()
+                        .await
+                        .is_ok_and(|status| status.version.starts_with("0.5.")) =>
+            {
+                Err(needs_release(failure.code, "0.6.0"))
             }
             result => result,
         }
@@ -600,6 +606,12 @@ impl Client {
             what: error.to_string(),
         }
     }
+}
+
+fn needs_release(code: Code, release: &str) -> ClientError {
+    let message =
+        format!("this write needs a daemon of weft {release} or later: upgrade and restart it");
+    Failure::new(code, message).into()
 }
 
 fn connection_error(

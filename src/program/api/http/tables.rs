@@ -91,6 +91,9 @@ struct PutBody {
     ttl_ms: Option<u64>,
     /// Remove the entry when this endpoint leaves: the name or id of one that has joined on this node.
     endpoint: Option<String>,
+    /// Take the key from any owner. This node deletes the entry when it shows a later one.
+    #[serde(default)]
+    claim: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -227,6 +230,7 @@ async fn entry_put(
         mode,
         ttl_ms: requested.ttl_ms,
         endpoint: requested.endpoint,
+        claim: requested.claim,
         ..PutEntries::new([(key, requested.value)])
     };
     entries_put(State(api), PathParams((network, table)), Body(one)).await
@@ -237,12 +241,17 @@ async fn entries_put(
     PathParams((network, table)): PathParams<(String, TableName)>,
     Body(requested): Body<PutEntries>,
 ) -> Result<NoContent, Failure> {
+    if requested.claim && requested.mode != PutMode::Upsert {
+        let message = "a claim takes the key from any owner, so it has no mode; remove one of them";
+        return Err(Failure::new(Code::BadRequest, message));
+    }
     let mut entries = Vec::new();
     for entry in requested.entries {
         entries.push((Key::new(entry.key.0)?, Value::new(entry.value.0)?));
     }
     let options = PutOptions {
         mode: requested.mode,
+        is_claim: requested.claim,
         ttl: requested.ttl_ms.map(Duration::from_millis),
         endpoint: requested.endpoint,
     };

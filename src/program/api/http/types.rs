@@ -314,6 +314,9 @@ pub struct PutEntries {
     /// Remove the entries when this endpoint leaves: the name or id of one that has joined on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// Take the keys from any owner. This node deletes each entry when it shows a later one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub claim: bool,
 }
 
 impl PutEntries {

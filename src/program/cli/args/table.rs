@@ -49,6 +49,7 @@ Examples:
   weft table put app services web 10.0.0.7:80
   weft table put app services web 10.0.0.7:80 --endpoint web
   weft table put app workers w1 idle --ttl 10s
+  weft table put app shards 7 busy --claim
   weft table put app certs web - < cert.pem
   weft table put app blobs AAEC /wA= --base64
   weft table put app services web 10.0.0.7:80 --wait --min-nodes 2")]
@@ -63,6 +64,9 @@ Examples:
         /// Fail unless the key exists
         #[arg(long)]
         update: bool,
+        /// Take the key from any owner. This node deletes the entry when it shows a later one. This is not a lock
+        #[arg(long, conflicts_with_all = ["create", "update"])]
+        claim: bool,
         /// Remove the entry unless it is written again within this time: 500ms, 10s, 2h
         #[arg(long, value_name = "TIME", value_parser = ttl)]
         ttl: Option<Duration>,

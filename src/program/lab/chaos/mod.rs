@@ -364,8 +364,11 @@ async fn test(
         || faults().any(|fault| matches!(fault.kind, FaultKind::Upgrade | FaultKind::Rollback));
     if changes_programs {
         let named = faults().filter_map(|fault| fault.program.as_ref());
+        let all = named.chain([&programs.first]).collect();
         report.guarantees_skipped =
-            guarantees::reason_to_skip(named.chain([&programs.first]).collect()).await;
+            guarantees::reason_to_skip(&all, &guarantees::RELEASES_WITHOUT).await;
+        report.claims_skipped =
+            guarantees::reason_to_skip(&all, &guarantees::RELEASES_WITHOUT_CLAIMS).await;
     }
     if limits.has_two_programs || faults().any(|fault| fault.program.is_some()) {
         let reason =

@@ -79,6 +79,8 @@ pub(super) struct ChaosReport {
     pub(super) policy_skipped: Option<String>,
     /// Why the checks of [`super::guarantees`] did not run, and no request was abandoned.
     pub(super) guarantees_skipped: Option<String>,
+    /// Why no claim was checked.
+    pub(super) claims_skipped: Option<String>,
     pub(super) judged: JudgedCases,
     /// Number of requests that the clients have given up on purpose.
     pub(super) abandoned_requests: u64,
@@ -151,6 +153,7 @@ pub(super) enum ChaosCheck {
     Deletions,
     Writes,
     LastWriteWins,
+    Claims,
     CompleteReads,
     CompleteWatches,
     ReplicationOnDemand,
@@ -305,6 +308,13 @@ impl ChaosReport {
                 ),
             ),
             (
+                ChaosCheck::Claims,
+                format!(
+                    "a lost claim does not return ({} claims)",
+                    judged.lost_claims
+                ),
+            ),
+            (
                 ChaosCheck::CompleteReads,
                 format!(
                     "reads are complete ({} reads, {} directly after a start)",
@@ -411,6 +421,7 @@ impl ChaosReport {
                 ChaosCheck::Recovery => self.ended_early.is_none() || has_checked_round,
                 ChaosCheck::Allocations => self.allocations_checked > 0,
                 ChaosCheck::LastWriteWins => judged.conflicts + judged.restored_entries > 0,
+                ChaosCheck::Claims => judged.lost_claims > 0,
                 ChaosCheck::CompleteReads => judged.reads > 0,
                 ChaosCheck::CompleteWatches => judged.resumed_watches > 0,
                 ChaosCheck::ReplicationOnDemand => judged.demands > 0,
@@ -461,6 +472,7 @@ impl ChaosReport {
         let reasons = [
             ("service", &self.service_skipped),
             ("policy", &self.policy_skipped),
+            ("claim", &self.claims_skipped),
             (
                 "winner, read, watch, demand or abandoned request",
                 &self.guarantees_skipped,

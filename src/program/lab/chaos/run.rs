@@ -101,7 +101,7 @@ impl<'a> ChaosRun<'a> {
             clients = Some(ChaosClients {
                 entries: EntryClients::start(slots, &impatience, report.seed).await,
                 guarantees: Some(
-                    GuaranteeClients::start(cluster, recorder, &impatience, report.seed).await?,
+                    GuaranteeClients::start(cluster, recorder, &impatience, report).await?,
                 ),
                 networks: None,
             });
@@ -138,9 +138,8 @@ impl<'a> ChaosRun<'a> {
             let routes_pause = Arc::<RwLock<()>>::default();
             let mut routes = JoinSet::new();
             if report.guarantees_skipped.is_none() {
-                guarantees = Some(
-                    GuaranteeClients::start(cluster, recorder, &impatience, report.seed).await?,
-                );
+                guarantees =
+                    Some(GuaranteeClients::start(cluster, recorder, &impatience, report).await?);
                 routes.spawn(routes::abandon_requests(
                     cluster.daemons().to_vec(),
                     impatience.clone(),

@@ -3,6 +3,7 @@
 //! | guarantee | clients | check |
 //! |---|---|---|
 //! | last write wins | `contenders` | `last_write_wins` |
+//! | claims | `claims` | in the same file |
 //! | complete reads | `readers` | `complete_reads` |
 //! | complete watches | `watchers` | `complete_watches` |
 //! | replication on demand | `replicators` | `replication_on_demand` |
@@ -13,6 +14,7 @@
 //!
 //! **Invariant:** a case that a fault or a slow machine can explain is neither a violation nor counted as judged.
 
+mod claims;
 mod complete_reads;
 mod complete_watches;
 mod contenders;
@@ -32,6 +34,7 @@ use serde::Serialize;
 use weft_api::http::types::Blob;
 
 use self::{
+    claims::Claimants,
     contenders::Contenders,
     current_copies::CopyReaders,
     lifetimes::{LifetimeClients, LifetimeKind},
@@ -52,7 +55,9 @@ use crate::{
 };
 
 /// The releases that lack these guarantees, and that an abandoned request can damage.
-const RELEASES_WITHOUT: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
+pub(super) const RELEASES_WITHOUT: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
+/// The same for claims.
+pub(super) const RELEASES_WITHOUT_CLAIMS: [&str; 5] = ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."];
 
 /// How many cases the checks have judged.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -61,6 +66,8 @@ pub(super) struct JudgedCases {
     pub(super) conflicts: u64,
     /// Entries whose time was read before and after a restart of their owner.
     pub(super) restored_entries: u64,
+    /// Claims that a later one has ended.
+    pub(super) lost_claims: u64,
     pub(super) reads: u64,
     /// Those of the reads that were the first of a restarted node.
     pub(super) reads_after_start: u64,
@@ -79,6 +86,7 @@ pub(super) struct JudgedCases {
 
 pub(super) struct GuaranteeClients {
     contenders: Contenders,
+    claimants: Option<Claimants>,
     readers: Readers,
     watchers: Watchers,
     replicators: Replicators,
@@ -93,11 +101,16 @@ impl GuaranteeClients {
         cluster: &LabCluster,
         recorder: &Recorder,
         impatience: &Impatience,
-        seed: u64,
+        report: &ChaosReport,
     ) -> anyhow::Result<Self> {
+        let seed = report.seed;
         let slots = &cluster.slots;
         let mut clients = Self {
             contenders: Contenders::start(slots, recorder, impatience, seed),
+            claimants: match report.claims_skipped {
+                Some(_) => None,
+                None => Claimants::start(slots, seed).await,
+            },
             readers: Readers::new(slots, recorder),
             watchers: Watchers::start(slots, seed)?,
             replicators: Replicators::start(slots, recorder, seed),
@@ -122,6 +135,10 @@ impl GuaranteeClients {
         // The reads end first and are judged last, when the transitions of members that explain them have arrived.
         let reads = self.readers.end_round();
         let of_winners = self.contenders.check(faults, judged, limit).await;
+        let of_claims = match &self.claimants {
+            Some(claimants) => claimants.check(&mut judged.lost_claims, limit).await,
+            None => Ok(()),
+        };
         let of_watches = self.watchers.check(judged, limit).await;
         let of_demands =
             replication_on_demand::check(&self.replicators.take(), round, &report.nodes, judged);
@@ -147,6 +164,7 @@ impl GuaranteeClients {
         report.add_result(ChaosCheck::Expiry, expiring.unwrap_or(Ok(())));
         report.add_result(ChaosCheck::EndpointEntries, of_endpoints.unwrap_or(Ok(())));
         report.add_result(ChaosCheck::LastWriteWins, of_winners);
+        report.add_result(ChaosCheck::Claims, of_claims);
         report.add_result(ChaosCheck::CompleteReads, of_reads);
         report.add_result(ChaosCheck::CompleteWatches, of_watches);
         report.add_result(ChaosCheck::ReplicationOnDemand, of_demands);
@@ -170,16 +188,16 @@ impl GuaranteeClients {
 
 /// Returns why a run that changes between these programs cannot check the guarantees. The subject of such a run is the upgrade,
 /// and the known faults of the older release would end it.
-pub(super) async fn reason_to_skip(programs: BTreeSet<&PathBuf>) -> Option<String> {
+pub(super) async fn reason_to_skip(
+    programs: &BTreeSet<&PathBuf>,
+    lacking: &[&str],
+) -> Option<String> {
     for program in programs {
         let version = match ProgramBuild::of(program).await {
             Ok(build) => build.version,
             Err(error) => return Some(error.to_string()),
         };
-        if RELEASES_WITHOUT
-            .iter()
-            .any(|release| version.starts_with(release))
-        {
+        if lacking.iter().any(|release| version.starts_with(release)) {
             return Some(format!(
                 "the nodes change their program, and release {version} lacks these guarantees"
             ));
