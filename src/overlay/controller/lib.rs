@@ -3,6 +3,23 @@
 //! It adds sandboxes, the endpoints of container engines, services, the policy, benchmarks and the diagnosis. The member calls them
 //! through the list in `container_network.rs`, and through [`NetworkFeature`]. A module uses only those before it in the order that
 //! `src/tidy.rs` checks.
+//!
+//! # Add a feature
+//!
+//! Use `src/overlay/controller/policy` as your model.
+//!
+//! 1. Declare the labels and options in `src/control/state/keys/table.rs`.
+//! 2. Compute the desired state in `src/overlay/core`, without IO.
+//! 3. Implement `NetworkFeature` from `src/control/cluster/feature.rs`.
+//! 4. For kernel rules, implement `FeatureRules` from `src/overlay/controller/reconciler/mod.rs`, and run one `Reconciler` per network.
+//!    Write a separate nftables table with `src/overlay/dataplane/linux/nft/mod.rs`. Do not use connection marks or conntrack zones, because
+//!    published ports occupy them.
+//! 5. Register the feature in `Controller::new`, and add its module to the order in `src/tidy.rs`.
+//! 6. Add a `FaultCode` to `src/gossip/protocol/fault.rs`, and report failures through `src/control/cluster/context/faults.rs`. They then
+//!    appear in `weft status` and in the metrics.
+//!
+//! A new listening socket needs a row in the access matrix of `docs/reference/security.md`, and probes in
+//! `cluster-tests/tests/docker/isolation`.
 
 mod bench;
 mod container_network;

@@ -2,6 +2,16 @@
 //!
 //! The effect of an action is as fixed as its encoding: during an upgrade, voters of two versions apply the same log. A
 //! different behaviour needs a new action.
+//!
+//! # Add a command
+//!
+//! 1. Append a variant to `Action`. Give the variant an unreleased version in `Action::version`,
+//!    and raise `ACTIONS_VERSION`.
+//! 2. Apply the command in `src/control/state/allocator/mod.rs`.
+//! 3. If the command adds state, append a `SnapshotPart` in `src/control/state/allocator/snapshot.rs`. Write this part only when the state
+//!    exists, so that a rollback remains possible.
+//! 4. Add golden files in `src/control/state/allocator/tests/golden.rs`.
+//! 5. Call `check_versions` before you propose the command, as `src/control/cluster/networks/update.rs` does.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
