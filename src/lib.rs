@@ -273,8 +273,8 @@ pub mod driver {
 /// Membership and replicated tables in your own program.
 pub mod node {
     pub use weft_node::{
-        Change, Endpoint, Entry, Error, ErrorKind, Member, MemberState, Network, NetworkOptions,
-        Node, NodeBuilder, NodeId, Table, Watch,
+        Change, Endpoint, Entry, Error, ErrorKind, Member, MemberList, MemberState, Network,
+        NetworkOptions, Node, NodeBuilder, NodeId, RemovalCause, Table, Timing, Watch,
     };
 }
 

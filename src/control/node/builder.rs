@@ -18,7 +18,7 @@ use weft_state::model::{Labels, Name};
 use weft_transport::trust::{DEFAULT_CLUSTER, SharedSecrets};
 
 use crate::{
-    Error, Node,
+    Error, Node, Timing,
     calls::{convert, of_daemon},
 };
 
@@ -110,6 +110,11 @@ impl NodeBuilder {
     /// See [`weft_gossip::NodeBuilder::profile`].
     pub fn profile(self, profile: &str) -> Self {
         self.with(|common| common.profile(profile))
+    }
+
+    /// See [`weft_gossip::NodeBuilder::timing`].
+    pub fn timing(self, timing: Timing, time: Duration) -> Self {
+        self.with(|common| common.timing(timing, time))
     }
 
     /// Sets how long the node retries its seeds with a token, or waits for an address of the host. The default is 30 s.
@@ -222,10 +227,12 @@ impl NodeBuilder {
             seeds: watch::Sender::default(),
             start_extended: self.start_extended,
         };
+        let membership = common.membership()?;
         let is_name_chosen = common.name.is_some();
         let name = common.name.map_or_else(|| unique_name(&*host), Ok)?;
         let mut settings = MemberSettings {
             is_name_chosen,
+            membership,
             labels: Labels::new(common.labels).map_err(Error::invalid)?,
             data_dir: self.data_dir.unwrap_or_default(),
             replace: self.replace,

@@ -27,7 +27,10 @@ mod network;
 mod node;
 
 #[doc(inline)]
-pub use weft_gossip::{Change, Entry, Error, ErrorKind, Member, MemberState, NodeId, Table, Watch};
+pub use weft_gossip::{
+    Change, Entry, Error, ErrorKind, Member, MemberList, MemberState, NodeId, RemovalCause, Table,
+    Timing, Watch,
+};
 
 pub use self::{
     builder::NodeBuilder,
@@ -36,6 +39,14 @@ pub use self::{
 };
 
 /// The traits and types for [`NodeBuilder::driver`]. They are those of the built-in drivers.
+///
+/// - A driver runs on the node's thread, and must not block it. While a call for an endpoint is pending, the other
+///   endpoints of that network wait, but not its tables. After two minutes, `problems()` reports that.
+/// - A node restarts internally when its address changes or when it must join again. The same driver object then receives
+///   its networks and endpoints again.
+/// - `stop()` does not delete a driver's networks or endpoints. First let the endpoints leave if the driver must clean up.
+/// - If a driver panics during a call that your program made, that call fails. A panic in the background, as in
+///   `event_notify`, ends the node.
 pub mod driver {
     pub use futures_util::future::BoxFuture;
     pub use weft_contract::{

@@ -6,7 +6,8 @@ use weft_cluster::{AllocatorSettings, Failure};
 use weft_gossip::extension::Call;
 
 use crate::{
-    Error, Member, Network, NetworkOptions, NodeBuilder, NodeId, Table, Watch, calls::call,
+    Error, Member, MemberList, Network, NetworkOptions, NodeBuilder, NodeId, Table, Watch,
+    calls::call,
 };
 
 /// A member of a cluster that runs in this process. Code for the light [`weft_gossip::Node`] accepts a reference to it.
@@ -90,6 +91,11 @@ impl Node {
     /// See [`weft_gossip::Node::watch_members`].
     pub fn watch_members(&self) -> Watch<Member> {
         self.0.watch_members()
+    }
+
+    /// See [`weft_gossip::Node::watch_member_lists`].
+    pub fn watch_member_lists(&self) -> Watch<MemberList> {
+        self.0.watch_member_lists()
     }
 
     /// See [`weft_gossip::Node::set_label`].

@@ -3,6 +3,7 @@
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{sync::oneshot, task::JoinHandle};
 use tokio_util::task::TaskTracker;
+use weft_transport::tasks::scheduled;
 
 use crate::AgentError;
 
@@ -18,7 +19,7 @@ impl Operations {
     ) -> Result<T, AgentError> {
         let (sender, result) = oneshot::channel();
         let work = work.map(|result| drop(sender.send(result)));
-        let task = self.0.spawn(work.boxed());
+        let task = self.0.spawn(scheduled(work.boxed()));
         result_of(task, result, "an operation of the node panicked").await
     }
 

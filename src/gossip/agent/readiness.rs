@@ -66,7 +66,7 @@ impl TableReadiness {
     }
 
     /// Waits until this node has synced a network, and fails after the time limit.
-    pub(crate) async fn require(&self, network: NetworkId, name: &str) -> Result<(), AgentError> {
+    pub async fn require(&self, network: NetworkId, name: &str) -> Result<(), AgentError> {
         if self.wait(network, Instant::now() + WAIT_MAX).await? {
             return Ok(());
         }

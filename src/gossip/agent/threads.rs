@@ -24,7 +24,10 @@ use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::{JoinSet, spawn_blocking},
 };
-use weft_transport::streams::{CallRejection, Caller, Handler, Service};
+use weft_transport::{
+    streams::{CallRejection, Caller, Handler, Service},
+    tasks::scheduled,
+};
 
 /// Maximum number of threads for work that blocks; further operations wait.
 const BLOCKING_MAX: usize = 4;
@@ -129,7 +132,7 @@ pub async fn run_on<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> Option<T> {
     let mut task = JoinSet::new();
-    task.spawn_on(work, runtime);
+    task.spawn_on(scheduled(work), runtime);
     match task.join_next().await? {
         Ok(done) => Some(done),
         Err(error) => resume_unwind(error.try_into_panic().ok()?),

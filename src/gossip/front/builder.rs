@@ -19,13 +19,13 @@ use weft_agent::{
     threads::ProtocolThreads,
 };
 use weft_protocol::{
-    membership::Profile,
+    membership::{MembershipConfig, Profile, TunableOverride, TunableValue},
     model::{Label, Labels, Name},
 };
 use weft_transport::trust::{DEFAULT_CLUSTER, SharedSecrets};
 
 use crate::{
-    Error, Node,
+    Error, Node, Timing,
     error::{of_light, of_unknown},
     runtime::{self, Call, StateSender, no_thread},
     system_host::host_name,
@@ -68,6 +68,16 @@ pub struct NodeSettings {
     pub join_timeout: Duration,
     pub labels: Vec<Label>,
     pub profile: Option<Profile>,
+    timings: Vec<TunableOverride>,
+}
+
+impl NodeSettings {
+    /// Returns the settings of the profile, with the times that the program has set.
+    pub fn membership(&self) -> Result<MembershipConfig, Error> {
+        let of_profile = MembershipConfig::of(self.profile.unwrap_or_default());
+        let config = of_profile.with(self.timings.iter().copied());
+        config.map_err(|error| Error::of_setting("timing", error))
+    }
 }
 
 impl NodeBuilder {
@@ -151,6 +161,23 @@ impl NodeBuilder {
     /// Selects the timing of the failure detection: `lan` (the default), `wan` or `local`.
     pub fn profile(mut self, profile: &str) -> Self {
         self.settings.profile = self.parse("profile", profile);
+        self
+    }
+
+    /// Replaces one time of the [profile](Self::profile).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use weft_gossip::{Node, Timing};
+    ///
+    /// // A pause of up to five seconds moves no shard.
+    /// let builder = Node::builder().timing(Timing::SuspectFor, Duration::from_secs(5));
+    /// ```
+    pub fn timing(mut self, timing: Timing, time: Duration) -> Self {
+        self.settings.timings.push(TunableOverride {
+            name: timing.name(),
+            value: TunableValue::Time(time),
+        });
         self
     }
 
@@ -242,12 +269,12 @@ impl NodeBuilder {
             .as_ref()
             .map_or(DEFAULT_CLUSTER, Name::as_str);
         Ok(LightSettings {
+            membership: settings.membership()?,
             secrets: SharedSecrets::parse(secret, cluster).map_err(Error::invalid)?,
             name: settings.name.map_or_else(|| unique_name(&*host), Ok)?,
             labels: Labels::new(settings.labels).map_err(Error::invalid)?,
             listen: settings.listen.unwrap_or(ANY_ADDRESS),
             advertise: settings.advertise,
-            profile: settings.profile.unwrap_or_default(),
             seeds: watch::Sender::new(settings.seeds),
             address_timeout: settings.join_timeout,
             host,

@@ -37,6 +37,9 @@
 //! [members](Node::members), and has a copy of all [tables](Node::table). An entry belongs to the node that wrote it, and vanishes on
 //! all nodes when that one fails. All traffic is encrypted. The page [`guarantees`] states what a program can rely on.
 //!
+//! To share work among the members, a [`MemberList`] selects the owners of each key, and a [claim](Table::claim) hands a key over. With the
+//! feature `simulation`, the type `Simulation` runs your program on many nodes in `cargo test`, in virtual time and under faults.
+//!
 //! A node needs no root, no file and no daemon. It runs on three threads of its own, so its futures work with any executor, and a busy
 //! program is not reported as down. It logs through `tracing`.
 //!
@@ -45,27 +48,37 @@
 #![warn(clippy::missing_errors_doc)]
 
 mod builder;
+mod entry;
 mod error;
+mod member_list;
 mod members;
 mod node;
 mod retries;
 mod runtime;
+#[cfg(feature = "simulation")]
+mod simulation;
 mod system_host;
 mod table;
 mod table_watch;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod watch;
 
 pub use weft_protocol::model::NodeId;
 
+#[cfg(feature = "simulation")]
+pub use self::simulation::{SimulatedCluster, Simulation};
 pub use self::{
     builder::NodeBuilder,
+    entry::{Entry, RemovalCause},
     error::{Error, ErrorKind},
+    member_list::MemberList,
     members::{Member, MemberState},
     node::Node,
-    table::{Entry, Table},
+    table::Table,
     table_watch::Change,
+    timing::Timing,
     watch::Watch,
 };
 

@@ -9,9 +9,10 @@ use weft_agent::{
 };
 use weft_protocol::{
     membership::MemberStatus,
-    model::{Labels, Name, NodeId},
+    model::{Boot, Labels, Name, NodeId},
     tables::NODES,
 };
+use weft_transport::MemberView;
 
 use crate::{retries::WatchRetries, runtime::NodeRuntime, watch::WatchSender};
 
@@ -27,7 +28,7 @@ const LABELS_WITHIN: Duration = Duration::from_secs(2);
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Eq, Debug)]
 #[non_exhaustive]
 pub struct Member {
     /// Its id, which no other node ever has.
@@ -40,6 +41,24 @@ pub struct Member {
     pub state: MemberState,
     /// Its labels. For a member that is not alive, a watch has the last ones and a list has none.
     pub labels: BTreeMap<String, String>,
+    /// The smoothed round-trip time of this node's probes, when the member was listed or reported. It is `None` for this node, and until
+    /// the first probe, which takes up to a second for each member of the cluster. Comparisons ignore it, so its change is no event.
+    pub rtt: Option<Duration>,
+    /// Orders the members that have one name.
+    pub(crate) boot: Boot,
+}
+
+impl PartialEq for Member {
+    fn eq(&self, other: &Self) -> bool {
+        (self.id, &self.name, self.address, self.state, &self.labels)
+            == (
+                other.id,
+                &other.name,
+                other.address,
+                other.state,
+                &other.labels,
+            )
+    }
 }
 
 /// Whether a member works.
@@ -80,6 +99,17 @@ impl Member {
             address,
             state,
             labels: BTreeMap::new(),
+            rtt: None,
+            boot: Boot::default(),
+        }
+    }
+
+    pub(crate) fn of(view: &MemberView, name: Option<Name>, labels: &Labels) -> Self {
+        Self {
+            labels: to_map(labels),
+            rtt: view.health.rtt,
+            boot: view.boot,
+            ..Self::new(view.node, name, view.addr, Some(view.state))
         }
     }
 
@@ -89,6 +119,14 @@ impl Member {
             labels: to_map(labels),
             ..self
         }
+    }
+
+    async fn with_rtt(self, node: &RunningNode) -> Result<Self, AgentError> {
+        let view = node.agent.handle.member(self.id).await?;
+        Ok(Self {
+            rtt: view.and_then(|view| view.health.rtt),
+            ..self
+        })
     }
 
     /// Adds the labels of a live member, which arrive shortly after its first datagram.
@@ -127,13 +165,7 @@ async fn convert(node: &RunningNode, listed: Vec<NamedMember>) -> Result<Vec<Mem
         .into_iter()
         .filter(|named| named.member.state != MemberStatus::Left)
     {
-        let mut member = Member::new(
-            named.member.node,
-            named.name,
-            named.member.addr,
-            Some(named.member.state),
-        );
-        member.labels = to_map(&named.labels);
+        let mut member = Member::of(&named.member, named.name, &named.labels);
         if named.version.is_none() {
             member = member.complete(node, deadline).await?;
         }
@@ -190,8 +222,8 @@ impl ReportedMembers {
                 },
                 StateOrLabels::Labels(changed) => {
                     if let Some(known) = self.members.get(&changed.node) {
-                        self.report(known.clone().with_record(&changed.name, &changed.labels))
-                            .await;
+                        let member = known.clone().with_record(&changed.name, &changed.labels);
+                        self.report(member.with_rtt(node).await?).await;
                     }
                 }
             }
@@ -210,6 +242,7 @@ impl ReportedMembers {
             transition.identity.addr,
             transition.state,
         );
+        member.boot = transition.identity.boot;
         if let Some(known) = self.members.get(&member.id) {
             member.labels.clone_from(&known.labels);
         }
@@ -223,7 +256,8 @@ impl ReportedMembers {
                 .saturating_sub(named.view.at.0),
         );
         let deadline = Instant::now() + LABELS_WITHIN.saturating_sub(age);
-        self.report(member.complete(node, deadline).await?).await;
+        let member = member.complete(node, deadline).await?;
+        self.report(member.with_rtt(node).await?).await;
         Ok(())
     }
 

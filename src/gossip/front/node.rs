@@ -7,9 +7,9 @@ use weft_agent::address::HostPort;
 use weft_protocol::model::{Label, LabelChange, NetworkId, NodeId};
 
 use crate::{
-    Error, ErrorKind, Member, NodeBuilder, Table, Watch,
+    Error, ErrorKind, Member, MemberList, NodeBuilder, Table, Watch,
     error::ConvertError,
-    members,
+    member_list, members,
     runtime::{self, Call, NodeRuntime, NodeThread, RunNode},
     system_host::SystemHost,
 };
@@ -116,6 +116,14 @@ impl Node {
     /// Keep them by their id: a restarted program may be alive, with the same name and address, before its predecessor is down.
     pub fn watch_members(&self) -> Watch<Member> {
         Watch::start(&self.runtime, members::follow)
+    }
+
+    /// Watches the live members as complete lists, which [assign keys](MemberList::owners) to them. A slow reader gets only the newest.
+    ///
+    /// The first list comes when this node has synced with the cluster, or has found no member at its seeds. Each list has this node.
+    /// A member appears when its name and its labels have arrived.
+    pub fn watch_member_lists(&self) -> Watch<MemberList> {
+        Watch::of_newest(&self.runtime, member_list::follow)
     }
 
     /// Sets a label of this node.

@@ -19,6 +19,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing_mutex::stdsync::Mutex;
 use weft_agent::{AgentError, NodeState, RunningNode};
+use weft_transport::tasks::{TaskGroup, scheduled};
 
 use crate::{
     Error, ErrorKind,
@@ -57,6 +58,7 @@ pub struct NodeRuntime(Arc<RuntimeState>);
 
 struct RuntimeState {
     handle: Handle,
+    tasks: TaskGroup,
     /// Closed when the node has released everything.
     state: watch::Receiver<Option<NodeState>>,
     /// Stays empty if the node panics.
@@ -122,12 +124,12 @@ pub(crate) async fn start_task(
     let shared = runtime.0.clone();
     let node = run(states.clone(), thread.stop.clone());
     // The token of `thread` ends it.
-    handle.spawn(async move {
+    handle.spawn(scheduled(async move {
         let _states = states;
         let _ended = shared.ended.clone().drop_guard();
         let ended = node.await;
         shared.result.get_or_init(|| ended);
-    });
+    }));
     Ok((thread, runtime.until_up().await?))
 }
 
@@ -140,6 +142,15 @@ pub(crate) fn no_thread(error: io::Error) -> Error {
 }
 
 impl NodeThread {
+    /// Returns a second owner of a node that has no thread.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn share(&self) -> Self {
+        Self {
+            stop: self.stop.clone(),
+            thread: Mutex::default(),
+        }
+    }
+
     pub(crate) fn request_stop(&self) {
         self.stop.cancel();
     }
@@ -170,6 +181,7 @@ impl NodeRuntime {
     fn new(handle: Handle, states: &StateSender, convert: ConvertError) -> Self {
         Self(Arc::new(RuntimeState {
             handle,
+            tasks: TaskGroup::current(),
             state: states.subscribe(),
             result: OnceLock::new(),
             ended: CancellationToken::new(),
@@ -203,7 +215,7 @@ impl NodeRuntime {
     /// Runs a task until it ends, until the result is dropped, or until the node has ended.
     pub(crate) fn spawn(&self, task: BoxFuture<'static, ()>) -> AbortOnDropHandle<Option<()>> {
         let task = self.0.ended.clone().run_until_cancelled_owned(task);
-        AbortOnDropHandle::new(self.0.handle.spawn(task))
+        AbortOnDropHandle::new(self.0.handle.spawn(self.0.tasks.clone().adopt(task)))
     }
 
     /// Runs one operation.

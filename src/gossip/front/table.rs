@@ -1,6 +1,6 @@
-//! Tables and their entries.
+//! A table, and its operations.
 
-use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use weft_agent::{
     AgentError,
@@ -8,13 +8,13 @@ use weft_agent::{
 };
 use weft_protocol::{
     fault::list,
-    model::{Key, NodeId, TableName, Value, printable},
-    netdb::{EntryView, PutMode},
+    model::{Key, TableName, Value},
+    netdb::PutMode,
 };
 use weft_transport::MemberView;
 
 use crate::{
-    Change, Error, ErrorKind, Watch,
+    Change, Entry, Error, ErrorKind, Watch,
     runtime::{Call, NodeRuntime},
     table_watch,
 };
@@ -52,22 +52,6 @@ pub struct Table {
     options: PutOptions,
 }
 
-/// A key with its value and its owner. It is displayed as `key = value`. Clones share the bytes.
-///
-/// ```no_run
-/// # async fn example(node: weft_gossip::Node) -> Result<(), weft_gossip::Error> {
-/// if let Some(entry) = node.table("shards")?.get("7").await? {
-///     println!("{} has it: {}", entry.owner(), entry.value_text());
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, PartialEq, Eq)]
-pub struct Entry {
-    pub(crate) key: Key,
-    pub(crate) value: Value,
-    pub(crate) owner: NodeId,
-}
-
 impl Table {
     #[doc(hidden)]
     pub fn new(runtime: &NodeRuntime, network: &str, name: &str) -> Result<Self, Error> {
@@ -99,7 +83,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::NotOwner`] while another live node has the key.
+    /// - [`ErrorKind::NotOwner`] while another live node has the key. A [claim](Self::claim) takes it.
     /// - [`ErrorKind::TooLarge`] for a key or a value above its limit.
     /// - [`ErrorKind::Invalid`] for an empty key, a reserved table, or a TTL outside 1 ms to 365 days.
     /// - [`ErrorKind::Unavailable`] at the limit of tables or entries.
@@ -149,6 +133,31 @@ impl Table {
     ) -> Result<(), Error> {
         self.write(vec![(Key::new(key)?, Value::new(value)?)], PutMode::Update)
             .await
+    }
+
+    /// As [`Self::put`], but takes the key from any owner. Use it to hand over a shard or a role.
+    ///
+    /// This node deletes its claim as soon as it shows a later entry of another node. Unlike a put that has lost, it then does not return
+    /// when that entry ends. So a [watch](Self::watch) that yields another owner for the key tells that the claim is lost.
+    ///
+    /// The entry stays a claim until it is removed. To change its value or renew its TTL, use [`Self::update`], which does not take the key
+    /// back from a successor.
+    ///
+    /// This is no lock: both sides of a partition can hold a claim. And a claim returns if its node has never seen the later entry.
+    ///
+    /// ```no_run
+    /// # async fn example(node: weft_gossip::Node) -> Result<(), weft_gossip::Error> {
+    /// node.table("shards")?.claim("7", node.name()).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::put`] and [`Self::get`], but never [`ErrorKind::NotOwner`].
+    pub async fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
+        let mut table = self.clone();
+        table.options.is_claim = true;
+        table.put(key, value).await
     }
 
     /// Removes an entry of this node. Returns `false` if the key has no entry.
@@ -255,16 +264,17 @@ impl Table {
     fn read(&self, key: Key) -> Call<Option<Entry>> {
         let Self { network, name, .. } = self.clone();
         self.runtime.call(async move |node| {
-            Ok(optional(node.tables.get(&network, name, key).await)?.map(Entry::of))
+            let found = optional(node.tables.get(&network, name, key).await)?;
+            Ok(Entry::named(&node, Vec::from_iter(found)).await?.pop())
         })
     }
 
     fn read_range(&self, range: KeyRange) -> Call<Vec<Entry>> {
         let Self { network, name, .. } = self.clone();
-        let listed = self
-            .runtime
-            .call(async move |node| node.tables.entries(&network, name, range).await);
-        Box::pin(async { Ok(listed.await?.into_iter().map(Entry::of).collect()) })
+        self.runtime.call(async move |node| {
+            let listed = node.tables.entries(&network, name, range).await?;
+            Ok(Entry::named(&node, listed).await?)
+        })
     }
 }
 
@@ -338,61 +348,5 @@ fn optional<T>(result: Result<T, AgentError>) -> Result<Option<T>, AgentError> {
     match result {
         Err(AgentError::NoSuchEntry) => Ok(None),
         result => result.map(Some),
-    }
-}
-
-impl Entry {
-    pub(crate) fn of(
-        EntryView {
-            key, value, owner, ..
-        }: EntryView,
-    ) -> Self {
-        Self { key, value, owner }
-    }
-
-    /// Returns the key.
-    pub fn key(&self) -> &[u8] {
-        self.key.as_bytes()
-    }
-
-    /// Returns the value.
-    pub fn value(&self) -> &[u8] {
-        self.value.as_bytes()
-    }
-
-    /// Returns the key as text, with U+FFFD for bytes that are not UTF-8.
-    pub fn key_text(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.key())
-    }
-
-    /// Returns the value in the same way.
-    pub fn value_text(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.value())
-    }
-
-    /// Returns the node that wrote it.
-    pub fn owner(&self) -> NodeId {
-        self.owner
-    }
-}
-
-impl fmt::Display for Entry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} = {}",
-            printable(&self.key_text()),
-            printable(&self.value_text())
-        )
-    }
-}
-
-impl fmt::Debug for Entry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entry")
-            .field("key", &self.key_text())
-            .field("value", &self.value_text())
-            .field("owner", &self.owner)
-            .finish()
     }
 }

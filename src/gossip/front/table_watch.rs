@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::task::coop::consume_budget;
-use weft_agent::AgentError;
+use weft_agent::{AgentError, RunningNode};
 use weft_protocol::{
     model::{Key, TableName},
-    netdb::{EntryChange, EntryView},
+    netdb::{EntryChange, EntryChangeKind},
 };
 use weft_transport::{Stopped, Watcher, WatcherEvent};
 
-use crate::{Entry, retries::WatchRetries, runtime::NodeRuntime, watch::WatchSender};
+use crate::{Entry, RemovalCause, retries::WatchRetries, runtime::NodeRuntime, watch::WatchSender};
 
 /// An item of a table's watch. A map to which a program applies them equals the table.
 ///
@@ -33,7 +33,8 @@ use crate::{Entry, retries::WatchRetries, runtime::NodeRuntime, watch::WatchSend
 pub enum Change {
     /// The entry exists, is new, or has another value or owner.
     Put(Entry),
-    /// The entry was deleted or has expired, its endpoint has left, or its node is down or has left. It has its last value.
+    /// The entry was deleted or has expired, its endpoint has left, or its node is down or has left. It has its last value, and
+    /// the [cause](Entry::removal_cause).
     Removed(Entry),
     /// The entries before this item were the whole table. It comes once.
     Synced,
@@ -62,7 +63,7 @@ pub(crate) async fn follow(
         let error = match watcher {
             Ok(watcher) => {
                 retries.reset();
-                match reported.until_removed(watcher).await {
+                match reported.until_removed(&node, watcher).await {
                     Ok(()) => break,
                     Err(stopped) => stopped.into(),
                 }
@@ -72,7 +73,7 @@ pub(crate) async fn follow(
         };
         retries.wait(&runtime, node, &error).await;
     }
-    reported.replace(Vec::new()).await;
+    reported.replace(Vec::new(), RemovalCause::Detached).await;
 }
 
 struct ReportedEntries {
@@ -82,16 +83,21 @@ struct ReportedEntries {
 }
 
 impl ReportedEntries {
-    async fn until_removed(&mut self, mut watcher: Watcher) -> Result<(), Stopped> {
+    async fn until_removed(
+        &mut self,
+        node: &RunningNode,
+        mut watcher: Watcher,
+    ) -> Result<(), Stopped> {
         loop {
             match watcher.next().await? {
                 WatcherEvent::Snapshot { entries, .. } => {
-                    self.replace(entries).await;
+                    self.replace(Entry::named(node, entries).await?, RemovalCause::Unknown)
+                        .await;
                     if !std::mem::replace(&mut self.is_synced, true) {
                         self.sender.send(Change::Synced).await;
                     }
                 }
-                WatcherEvent::Change(revised) => self.apply(revised.change).await,
+                WatcherEvent::Change(revised) => self.apply(node, revised.change).await?,
                 WatcherEvent::State { state: None, .. } => return Ok(()),
                 WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
             }
@@ -100,26 +106,39 @@ impl ReportedEntries {
 
     async fn apply(
         &mut self,
+        node: &RunningNode,
         EntryChange {
-            key, value, owner, ..
+            kind,
+            key,
+            value,
+            owner,
+            written,
+            ..
         }: EntryChange,
-    ) {
+    ) -> Result<(), Stopped> {
         if let Some(value) = value {
             let entry = Entry {
                 key: key.clone(),
                 value,
                 owner,
+                owner_name: node.members.owner_name(owner).await?,
+                written,
+                removal_cause: None,
             };
             self.entries.insert(key, entry.clone());
             self.sender.send(Change::Put(entry)).await;
-        } else if let Some(entry) = self.entries.remove(&key) {
-            self.sender.send(Change::Removed(entry)).await;
+        } else if let (Some(entry), EntryChangeKind::Deleted(reason)) =
+            (self.entries.remove(&key), kind)
+        {
+            self.report_removal(Entry { written, ..entry }, RemovalCause::of(reason))
+                .await;
         }
+        Ok(())
     }
 
-    async fn replace(&mut self, entries: Vec<EntryView>) {
+    async fn replace(&mut self, entries: Vec<Entry>, cause: RemovalCause) {
         let mut former = std::mem::take(&mut self.entries);
-        for entry in entries.into_iter().map(Entry::of) {
+        for entry in entries {
             self.entries.insert(entry.key.clone(), entry.clone());
             if former.remove(&entry.key).as_ref() == Some(&entry) {
                 // Lets the other tasks of the node run.
@@ -129,7 +148,12 @@ impl ReportedEntries {
             }
         }
         for entry in former.into_values() {
-            self.sender.send(Change::Removed(entry)).await;
+            self.report_removal(entry, cause).await;
         }
+    }
+
+    async fn report_removal(&self, mut entry: Entry, cause: RemovalCause) {
+        entry.removal_cause = Some(cause);
+        self.sender.send(Change::Removed(entry)).await;
     }
 }

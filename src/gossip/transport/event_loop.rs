@@ -31,6 +31,7 @@ use super::{
     sockets::{DatagramSocket, tunnel_address},
     stale::StaleWork,
     streams::{Dialer, Service, StreamError},
+    tasks::scheduled,
     waiting_reads::{ReadSource, WaitingRead, WaitingReads},
 };
 use crate::core::{
@@ -505,7 +506,8 @@ impl EventLoop {
                 )
             };
             // Not on this thread: a TLS handshake costs as much as many probes.
-            self.calls.spawn_on(called, self.dialer.runtime());
+            self.calls
+                .spawn_on(scheduled(called), self.dialer.runtime());
         }
         let mut members = false;
         let mut changed = false;

@@ -38,6 +38,9 @@ pub fn is_own(address: IpAddr) -> bool {
 /// Returns `false` if the interface with an address is down, or has no carrier.
 #[doc(hidden)]
 pub fn has_link(address: IpAddr) -> bool {
+    if address.is_loopback() {
+        return true;
+    }
     let mut interfaces = interface_addresses().into_iter().flatten();
     let found = interfaces.find(|found| found.net.addr() == address);
     found.is_none_or(|found| found.has_carrier)

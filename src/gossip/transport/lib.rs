@@ -25,6 +25,8 @@ mod sockets;
 mod stale;
 pub mod streams;
 mod tables;
+#[doc(hidden)]
+pub mod tasks;
 pub mod trust;
 mod waiting_reads;
 mod watcher;
@@ -78,5 +80,5 @@ pub fn start_with(
     stop: CancellationToken,
 ) -> (Handle, JoinHandle<()>) {
     let (event_loop, handle) = EventLoop::new(config, socket, dialer, clock);
-    (handle, tasks.spawn(event_loop.run(stop)))
+    (handle, tasks.spawn(tasks::scheduled(event_loop.run(stop))))
 }

@@ -4,7 +4,7 @@ use std::panic::resume_unwind;
 
 use tokio::task::spawn_blocking;
 
-use super::{Handle, Stopped};
+use super::{Handle, Stopped, tasks::TaskGroup};
 use crate::core::{
     model::{NetworkId, TableName},
     netdb::{EntryView, NetworkListing},
@@ -86,7 +86,7 @@ async fn read<T: Send + 'static>(
     keys: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Stopped> {
-    if keys <= READ_IN_TASK_MAX {
+    if keys <= READ_IN_TASK_MAX || TaskGroup::current().is_simulated() {
         return Ok(work());
     }
     let result = spawn_blocking(work).await;

@@ -4,13 +4,16 @@ use std::{net::SocketAddr, time::Duration};
 
 use tokio::sync::watch;
 
-use super::handle::{Handle, Stopped};
+use super::{
+    handle::{Handle, Stopped},
+    tables::published_labels,
+};
 use crate::core::{
     membership::{
         ClusterSizeTuning, MemberHealth, MemberStatus, MemberTransition, Membership,
         MembershipConfig, TransitionsDropped,
     },
-    model::{Boot, Instant, NodeId, Now, UnixMillis},
+    model::{Boot, Instant, Labels, Name, NodeId, Now, UnixMillis},
     node::Node,
 };
 
@@ -83,6 +86,30 @@ impl Handle {
     /// Returns all known members including this node, sorted by id.
     pub async fn members(&self) -> Result<Vec<MemberView>, Stopped> {
         Ok(self.members_at().await?.0)
+    }
+
+    /// Returns one member.
+    #[doc(hidden)]
+    pub async fn member(&self, of: NodeId) -> Result<Option<MemberView>, Stopped> {
+        self.ask(move |node, now| view(node.membership(), of, now))
+            .await
+    }
+
+    /// Returns the live members whose name and labels have arrived, including this node.
+    #[doc(hidden)]
+    pub async fn published_members(&self) -> Result<Vec<(MemberView, Name, Labels)>, Stopped> {
+        self.ask(|node, now| {
+            let membership = node.membership();
+            let alive = membership
+                .alive()
+                .chain([membership.as_member().identity.node]);
+            let published = alive.filter_map(|member| {
+                let (name, labels) = published_labels(node, member)?;
+                Some((view(membership, member, now)?, name, labels))
+            });
+            published.collect()
+        })
+        .await
     }
 
     /// Returns the live members with their addresses, including this node, sorted by id. Much cheaper than [`Self::members`].

@@ -113,14 +113,7 @@ impl Handle {
     /// Returns the name and the labels of a node; `None` while it is down or starting, and its labels are therefore unknown.
     #[doc(hidden)]
     pub async fn published_labels(&self, of: NodeId) -> Result<Option<(Name, Labels)>, Stopped> {
-        self.ask(move |node, _| {
-            let get = |table, key: Key| node.netdb().get(NetworkId::CLUSTER, table, key.as_bytes());
-            let own = read_all(NODES, get(NODES.as_str(), NODES.key(&of)).as_slice()).pop()?;
-            let labels = read_all(LABELS, get(LABELS.as_str(), LABELS.key(&of)).as_slice()).pop();
-            let labels = labels.map(|row| row.record.labels).unwrap_or_default();
-            Some((own.record.name, labels))
-        })
-        .await
+        self.ask(move |node, _| published_labels(node, of)).await
     }
 
     /// Waits until a key has a record in a table of the cluster scope, or until `gives_up`: see [`Self::until`].
@@ -228,6 +221,14 @@ impl<K: TableKey, V: TableRecord> TableWatcher<K, V> {
             }
         }
     }
+}
+
+pub(super) fn published_labels(node: &Node, of: NodeId) -> Option<(Name, Labels)> {
+    let get = |table, key: Key| node.netdb().get(NetworkId::CLUSTER, table, key.as_bytes());
+    let own = read_all(NODES, get(NODES.as_str(), NODES.key(&of)).as_slice()).pop()?;
+    let labels = read_all(LABELS, get(LABELS.as_str(), LABELS.key(&of)).as_slice()).pop();
+    let labels = labels.map(|row| row.record.labels).unwrap_or_default();
+    Some((own.record.name, labels))
 }
 
 fn read_all<K: TableKey, V: TableRecord>(

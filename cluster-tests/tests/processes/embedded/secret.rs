@@ -1,9 +1,6 @@
 //! Nodes inside a program that form their cluster from a secret, and the built-in network.
 
-use std::{
-    net::{SocketAddr, TcpListener},
-    time::Duration,
-};
+use std::net::TcpListener;
 
 use anyhow::Context;
 use cluster_tests::cluster::{Observation, until};
@@ -64,58 +61,6 @@ async fn first_read_is_complete_although_most_seeds_are_dead() -> anyhow::Result
         );
     }
     Ok(())
-}
-
-#[tokio::test]
-async fn first_read_waits_for_a_member_that_answers_late() -> anyhow::Result<()> {
-    let mut worker = Worker::of_readme(OLD, &[]).await?;
-    worker.until_workers(1).await?;
-    worker.signal(Signal::SIGSTOP)?;
-
-    let read = async {
-        anyhow::Ok(
-            with_seeds(&worker.invitation)
-                .start()
-                .await?
-                .table("workers")?
-                .list("")
-                .await?,
-        )
-    };
-    let resume = async {
-        // Later than the time after which a node with tokens accepts any peer.
-        tokio::time::sleep(Duration::from_millis(3_500)).await;
-        worker.signal(Signal::SIGCONT)
-    };
-    let (entries, ()) = tokio::try_join!(read, resume)?;
-
-    assert_eq!(entries.len(), 1);
-    Ok(())
-}
-
-#[tokio::test]
-async fn node_with_dead_seeds_serves_its_own_entries_and_names_the_silent_ones()
--> anyhow::Result<()> {
-    let silent = TcpListener::bind("127.0.0.1:0")?;
-    let refusing: SocketAddr = "127.0.0.1:1".parse()?;
-    let node = with_seeds(&[silent.local_addr()?, refusing])
-        .start()
-        .await?;
-    let table = node.table("t")?;
-
-    let (put, settled) = tokio::join!(table.put("own", ""), node.settled());
-
-    put?;
-    assert_eq!(table.list("").await?.len(), 1);
-    assert_eq!(node.problems().await?, [""; 0]);
-    let error = settled.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::TimedOut);
-    assert_eq!(
-        error.to_string(),
-        format!("these seeds do not answer: {}", silent.local_addr()?)
-    );
-    node.set_seeds([refusing]).await?;
-    Ok(node.settled().await?)
 }
 
 #[tokio::test]

@@ -146,6 +146,7 @@ impl AddressMonitor {
             let is_calm = evidence.last_datagram.elapsed() < CHECK_EVERY
                 && changed_at.elapsed() >= WATCHFUL_FOR;
             tokio::select! {
+                biased;
                 () = self.clock.next_tick(if is_calm { FOLLOW_EVERY } else { CHECK_EVERY }) => {}
                 Ok(()) = members.changed(), if is_calm => changed_at = Instant::now(),
             }

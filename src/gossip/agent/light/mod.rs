@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_protocol::{
-    membership::{MembershipConfig, Profile},
+    membership::MembershipConfig,
     model::{Boot, Generation, Labels, Name, NetworkId, NodeId},
     netdb::NetDbConfig,
     node::NodeConfig,
@@ -33,6 +33,7 @@ use weft_protocol::{
 use weft_transport::{
     BindError,
     streams::Tls,
+    tasks::scheduled,
     trust::{SharedSecrets, TrustError},
 };
 
@@ -65,7 +66,7 @@ pub struct LightSettings {
     pub listen: SocketAddr,
     pub advertise: Option<OwnAddress>,
     pub secrets: SharedSecrets,
-    pub profile: Profile,
+    pub membership: MembershipConfig,
     /// The seeds that the program has named last.
     pub seeds: watch::Sender<Vec<HostPort>>,
     /// How long the first start waits for an address of the host.
@@ -225,7 +226,9 @@ impl LightNode {
             main: runtime::Handle::current(),
         });
         let server = (port.server)(handler, tasks.stop_protocols.clone());
-        let server = tasks.protocols.spawn_on(server, threads.streams.handle());
+        let server = tasks
+            .protocols
+            .spawn_on(scheduled(server), threads.streams.handle());
 
         publish_own_entries(&running).await?;
         self.spawn_background(&running, &search, &reachability, tasks);
@@ -246,6 +249,7 @@ impl LightNode {
         );
         let former = advertised.address.ip();
         tokio::select! {
+            biased;
             Ok(next) = monitor.run() => {
                 tracing::warn!(%former, address = %next, "other nodes reach this host at another address, restarting the node with it");
                 Ok((id, next))
@@ -310,7 +314,7 @@ impl LightNode {
     fn node_config(&self, node: NodeId, boot: Boot, addr: SocketAddr) -> NodeConfig {
         let LightSettings {
             secrets,
-            profile,
+            membership,
             host,
             ..
         } = &self.settings;
@@ -323,8 +327,8 @@ impl LightNode {
             keyring: secrets.keyring(),
             signer: Arc::new(ChecksumSigner::new(node)),
             newest: NEWEST,
-            membership: MembershipConfig::of(*profile),
-            netdb: NetDbConfig::of(*profile),
+            membership: membership.clone(),
+            netdb: NetDbConfig::of(membership.profile),
             seed: host.entropy().random(),
         }
     }
@@ -340,7 +344,7 @@ impl LightNode {
         let mut last_others = self.memory.remembered();
         last_others.retain(|member| member.identity.node != agent.node);
         let stop = tasks.stop_member_list.clone();
-        tasks.member_list.spawn(
+        tasks.member_list.spawn(scheduled(
             remember(
                 agent.handle.clone(),
                 self.memory.clone(),
@@ -348,7 +352,7 @@ impl LightNode {
                 stop,
             )
             .boxed(),
-        );
+        ));
         let search = search.clone();
         for task in [
             async move { search.run().await }.boxed(),
@@ -359,7 +363,7 @@ impl LightNode {
             agent.removed_nodes.clone().follow().boxed(),
             retry_removals(agent).map(Ok).boxed(),
         ] {
-            tasks.background.spawn(task.map(drop));
+            tasks.background.spawn(scheduled(task.map(drop)));
         }
     }
 }

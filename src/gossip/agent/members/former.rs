@@ -44,6 +44,10 @@ impl Members {
         name.or_else(|| removed().map(|(_, name)| name)).cloned()
     }
 
+    pub(super) fn admitted_name(&self, node: NodeId) -> Option<Name> {
+        self.former.borrow().admitted.get(&node).cloned()
+    }
+
     pub(super) fn has_had_labels(&self, node: NodeId) -> bool {
         self.former.borrow().labelled.contains(&node)
     }
@@ -73,6 +77,7 @@ impl Members {
         let mut labels = self.agent.handle.watch_table(LABELS);
         loop {
             let event = tokio::select! {
+                biased;
                 event = members.next() => event?,
                 event = labels.next() => {
                     let nodes = event?.into_rows().into_iter().map(|row| row.key);

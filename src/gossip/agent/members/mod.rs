@@ -7,10 +7,10 @@ pub(crate) mod namesakes;
 pub mod removed;
 mod watch;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use weft_protocol::{
     membership::{MemberStatus, TransitionCause},
     model::{Labels, Name, NetworkId, NodeId, inserted},
@@ -21,6 +21,9 @@ use weft_transport::{MemberView, Stopped, TransitionView};
 
 pub use self::watch::{MemberChanges, MemberLabels, MemberWatchEvent, StateOrLabels};
 use crate::{Agent, AgentError, tables::Reply};
+
+/// For how long after a member has come up its entries wait for its name.
+const OWNER_NAMED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A member, with the data that it publishes.
 #[derive(Clone, Debug)]
@@ -185,6 +188,34 @@ impl Members {
             names.retain(|node, _| !self.agent.has_secret() || !node.is_ephemeral());
             names.extend(self.agent.node_names().await?);
             Ok(names)
+        })
+    }
+
+    /// Returns the name of the owner of an entry. It is in another log, so that of a new member may arrive a moment later.
+    pub async fn owner_name(&self, owner: NodeId) -> Result<Option<Name>, Stopped> {
+        match self.admitted_name(owner) {
+            Some(name) => Ok(Some(name)),
+            None => self.arriving_name(owner).await,
+        }
+    }
+
+    fn arriving_name(&self, owner: NodeId) -> BoxFuture<'_, Result<Option<Name>, Stopped>> {
+        Box::pin(async move {
+            let handle = &self.agent.handle;
+            if let Some(member) = handle.member(owner).await? {
+                let age = self.agent.clock.now().wall.0.saturating_sub(member.since.0);
+                let left = OWNER_NAMED_WITHIN.saturating_sub(Duration::from_millis(age));
+                if !left.is_zero() {
+                    let arrived = handle.until_record(NODES, owner, move |node, _| {
+                        !node.membership().is_alive(owner)
+                    });
+                    timeout(left, arrived).await.unwrap_or(Ok(()))?;
+                }
+            }
+            let published = handle.record(NODES, owner).await?;
+            Ok(published
+                .map(|record| record.name)
+                .or_else(|| self.last_name(owner)))
         })
     }
 

@@ -77,6 +77,7 @@ impl Namesakes {
                     .is_ok_and(|there| there == node)
             };
             tokio::select! {
+                biased;
                 down = is_down => down,
                 true = answers => Ok(()),
             }

@@ -107,6 +107,7 @@ impl MemberChanges {
                 return Ok(StateOrLabels::Labels(changed));
             }
             tokio::select! {
+                biased;
                 changed = self.changed.changed() => changed.map_err(|_gone| Stopped)?,
                 changed = labels.until_changed() => changed?,
             }
@@ -203,6 +204,7 @@ impl MemberChanges {
         let is_admitted_by_name = !agent.has_secret() || !member.is_ephemeral();
         let named = async {
             tokio::select! {
+                biased;
                 own = agent.handle.until_record(NODES, member, |_, _| false) => own,
                 admitted = agent.handle.until_record(MEMBERS, member, |_, _| false), if is_admitted_by_name => admitted,
             }
@@ -238,6 +240,7 @@ impl LabelWatch {
 
     async fn until_changed(&mut self) -> Result<(), Stopped> {
         tokio::select! {
+            biased;
             event = self.labels.next() => self.handle_event(event?),
             event = self.nodes.next() => self.handle_event(event?),
         }

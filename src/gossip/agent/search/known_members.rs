@@ -49,6 +49,7 @@ pub async fn remember(
     changed.mark_changed();
     while !is_last {
         is_last = tokio::select! {
+            biased;
             () = stop.cancelled() => true,
             reported = changed.changed() => reported.is_err(),
         };
@@ -74,6 +75,7 @@ pub async fn remember(
         }
         if !is_last {
             tokio::select! {
+                biased;
                 () = stop.cancelled() => {}
                 () = sleep(pause) => {}
             }

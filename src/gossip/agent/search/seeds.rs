@@ -203,6 +203,7 @@ impl SeedSearch {
                     );
                 }
                 tokio::select! {
+                    biased;
                     answer = requests.next() => match answer {
                         Some(answer) => silent.extend(answer?.map(|address| address.to_string())),
                         None => return Ok(silent),
@@ -279,6 +280,7 @@ impl SeedSearch {
         loop {
             let is_alone = self.is_alone().await?;
             tokio::select! {
+                biased;
                 _changed = seeds.changed() => return Ok(()),
                 () = sleep_until(last + if is_alone { ASK_ALONE_EVERY } else { ASK_EVERY }) => {
                     last = Instant::now();

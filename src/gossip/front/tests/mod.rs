@@ -1,12 +1,21 @@
 //! Light nodes on the sockets of this host. The gate also runs these tests with the code for macOS and Windows.
+//!
+//! The modules have the tests in virtual time.
 
-mod virtual_time;
+mod claims;
+mod entries;
+mod member_lists;
+mod simulation;
+mod timers;
 
-use std::{error::Error as _, net::TcpListener, time::Duration};
+use std::{error::Error as _, future::pending, net::TcpListener, time::Duration};
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::{Change, ErrorKind, MemberState, Node, NodeBuilder, Watch};
+use crate::{
+    Change, ErrorKind, MemberState, Node, NodeBuilder, SimulatedCluster, Simulation, Table, Timing,
+    Watch,
+};
 
 const SECRET: &str = "5f0c3a9be4d17268c1a04f7d93b62e85a7d4c019f3e86b2d50c97a1e84f36db2";
 const DEADLINE: Duration = Duration::from_mins(2);
@@ -126,6 +135,22 @@ async fn each_invalid_setting_is_named() {
         (local().seed("a:b"), "seed"),
         (local().listen("nowhere"), "listen"),
         (local().profile("fast"), "profile"),
+        (
+            local().timing(Timing::ProbeTimeout, DEADLINE),
+            "probe-timeout",
+        ),
+        (
+            local().timing(Timing::ProbePeriod, Duration::ZERO),
+            "probe-period",
+        ),
+        (
+            local().timing(Timing::NeighbourSilence, Duration::MAX),
+            "neighbour-silence",
+        ),
+        (
+            local().timing(Timing::GossipEvery, DEADLINE),
+            "gossip-every",
+        ),
     ] {
         let error = builder.start().await.unwrap_err();
 
@@ -140,4 +165,21 @@ fn local() -> NodeBuilder {
 
 async fn next<T>(watch: &mut Watch<T>) -> T {
     timeout(DEADLINE, watch.next()).await.unwrap().unwrap()
+}
+
+/// Returns a simulation whose programs only keep their nodes.
+fn idle(seed: u64, nodes: usize) -> Simulation {
+    Simulation::new(seed).nodes(nodes, keep)
+}
+
+async fn keep(_node: Node) {
+    pending::<()>().await;
+}
+
+async fn table_of(cluster: &SimulatedCluster, number: usize) -> Table {
+    cluster.node(number).await.table("t").unwrap()
+}
+
+async fn wait(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
 }

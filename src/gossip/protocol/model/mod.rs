@@ -43,7 +43,7 @@ pub use service::{
 #[doc(hidden)]
 pub use stable_hash::nearest_first;
 #[doc(hidden)]
-pub use stable_hash::{mix, place};
+pub use stable_hash::{hash_bytes, mix, place};
 pub use time::{Hlc, Instant, Now, UnixMillis};
 
 /// Former name of [`OwnedLogEntry`].

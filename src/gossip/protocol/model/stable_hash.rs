@@ -1,5 +1,7 @@
-//! Hash functions that must give the same result on every node and in every version: the order of ring neighbours and the
-//! comparison of replicas depend on them.
+//! Hash functions that must give the same result on every node and in every version: the order of ring neighbours, the
+//! comparison of replicas and the owners of keys depend on them.
+
+use aws_lc_rs::digest::{SHA256, digest};
 
 use super::{NetworkId, NodeId};
 
@@ -10,6 +12,14 @@ pub fn mix(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ (bits >> 31)
+}
+
+/// Returns the first eight bytes of SHA-256, as a big-endian number.
+#[doc(hidden)]
+pub fn hash_bytes(bytes: &[u8]) -> u64 {
+    let hash = digest(&SHA256, bytes);
+    let first = hash.as_ref().iter().take(8);
+    first.fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 /// Returns the position of a node on the ring of a network: its nodes are sorted by this value.

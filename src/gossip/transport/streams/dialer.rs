@@ -110,7 +110,9 @@ impl Dialer {
             idle: BTreeMap::new(),
         }));
         let mut reaper = JoinSet::new();
-        reaper.spawn(reap(Arc::clone(&pool), limits.idle_for));
+        if carrier.is_none() {
+            reaper.spawn(reap(Arc::clone(&pool), limits.idle_for));
+        }
         Self {
             shared: Arc::new(DialerState {
                 tls,
@@ -297,7 +299,7 @@ impl Dialer {
 
     /// The path may drop large packets. Its idle connections would then stall too, one after the other.
     fn handle_stall(&self, peer: PeerAddress) {
-        if record_stall(peer.1) {
+        if self.shared.carrier.is_none() && record_stall(peer.1) {
             with(&self.shared.pool, |pool| pool.idle.remove(&peer));
         }
     }
