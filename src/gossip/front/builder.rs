@@ -73,6 +73,10 @@ pub struct NodeSettings {
 
 impl NodeSettings {
     /// Returns the settings of the profile, with the times that the program has set.
+    ///
+    /// # Errors
+    ///
+    /// If a time is out of its range.
     pub fn membership(&self) -> Result<MembershipConfig, Error> {
         let of_profile = MembershipConfig::of(self.profile.unwrap_or_default());
         let config = of_profile.with(self.timings.iter().copied());

@@ -130,7 +130,8 @@ impl Entry {
         self.owner_name.as_ref().map(Name::as_str)
     }
 
-    /// Returns when it was written, by the clock of its owner, in whole milliseconds. A renewal of a TTL does not change it.
+    /// Returns when it was written, by the clock of its owner, in whole milliseconds. The renewal of a TTL and the update of a
+    /// claim do not change it.
     pub fn written(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.written.wall().0)
     }

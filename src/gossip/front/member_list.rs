@@ -17,7 +17,8 @@ use crate::{
 /// The live members of the cluster, ordered by name. It assigns keys to them. Clones are cheap.
 ///
 /// [`Node::watch_member_lists`](crate::Node::watch_member_lists) yields such lists, and any members can be collected into one. Each name
-/// occurs once: a restarted program replaces its predecessor, also before that one is down.
+/// occurs once: a restarted program replaces its predecessor, also before that one is down. A predecessor that still runs gets the
+/// same lists, so compare an owner's `id` with [that of your node](crate::Node::id), not its name.
 ///
 /// ```no_run
 /// # async fn example(node: weft_gossip::Node) {
@@ -101,7 +102,7 @@ impl FromIterator<Member> for MemberList {
     fn from_iter<I: IntoIterator<Item = Member>>(members: I) -> Self {
         let mut members = Vec::from_iter(members);
         members.retain(|member| member.state == MemberState::Alive);
-        members.sort_by(|a, b| (&a.name, b.boot, b.id).cmp(&(&b.name, a.boot, a.id)));
+        members.sort_by(|a, b| (&a.name, b.named_at, b.id).cmp(&(&b.name, a.named_at, a.id)));
         members.dedup_by(|a, b| a.name == b.name);
         Self {
             hashes: members
@@ -143,8 +144,7 @@ pub(crate) async fn follow(runtime: NodeRuntime, sender: NewestSender<MemberList
     loop {
         let node = runtime.until_running().await;
         let Err(error) = follow_start(&node, &mut retries, |list| {
-            // A node that is leaving has removed its own record.
-            if list != sent && list.iter().any(|member| member.id == node.agent.node) {
+            if list != sent {
                 sent = list.clone();
                 sender.send(list);
             }
@@ -170,12 +170,17 @@ async fn follow_start(
     loop {
         transitions.mark_unchanged();
         let revision = *handle.revision().borrow();
-        let published = handle.published_members().await?.into_iter();
-        report(
-            published
-                .map(|(view, name, labels)| Member::of(&view, Some(name), &labels))
-                .collect(),
-        );
+        let published = handle.published_members().await?;
+        // A node that is leaving has removed its own name.
+        if published.iter().any(|(view, ..)| view.ours) {
+            let members = published
+                .into_iter()
+                .map(|(view, name, labels, named_at)| Member {
+                    named_at: Some(named_at),
+                    ..Member::of(&view, Some(name), &labels)
+                });
+            report(members.collect());
+        }
         let until_changed = async |filter: WatchFilter| {
             let mut changes = ChangeReader::new(handle.clone(), filter, revision);
             while changes

@@ -9,7 +9,7 @@ use weft_agent::{
 };
 use weft_protocol::{
     membership::MemberStatus,
-    model::{Boot, Labels, Name, NodeId},
+    model::{Hlc, Labels, Name, NodeId},
     tables::NODES,
 };
 use weft_transport::MemberView;
@@ -45,7 +45,7 @@ pub struct Member {
     /// the first probe, which takes up to a second for each member of the cluster. Comparisons ignore it, so its change is no event.
     pub rtt: Option<Duration>,
     /// Orders the members that have one name.
-    pub(crate) boot: Boot,
+    pub(crate) named_at: Option<Hlc>,
 }
 
 impl PartialEq for Member {
@@ -100,7 +100,7 @@ impl Member {
             state,
             labels: BTreeMap::new(),
             rtt: None,
-            boot: Boot::default(),
+            named_at: None,
         }
     }
 
@@ -108,7 +108,6 @@ impl Member {
         Self {
             labels: to_map(labels),
             rtt: view.health.rtt,
-            boot: view.boot,
             ..Self::new(view.node, name, view.addr, Some(view.state))
         }
     }
@@ -121,9 +120,12 @@ impl Member {
         }
     }
 
-    async fn with_rtt(self, node: &RunningNode) -> Result<Self, AgentError> {
-        let view = node.agent.handle.member(self.id).await?;
+    /// Adds what comparisons ignore.
+    async fn with_details(self, node: &RunningNode) -> Result<Self, AgentError> {
+        let handle = &node.agent.handle;
+        let view = handle.member(self.id).await?;
         Ok(Self {
+            named_at: handle.name_times(vec![self.id]).await?.pop().flatten(),
             rtt: view.and_then(|view| view.health.rtt),
             ..self
         })
@@ -170,6 +172,14 @@ async fn convert(node: &RunningNode, listed: Vec<NamedMember>) -> Result<Vec<Mem
             member = member.complete(node, deadline).await?;
         }
         members.push(member);
+    }
+    let times = node
+        .agent
+        .handle
+        .name_times(members.iter().map(|member| member.id).collect())
+        .await?;
+    for (member, named_at) in members.iter_mut().zip(times) {
+        member.named_at = named_at;
     }
     Ok(members)
 }
@@ -223,7 +233,7 @@ impl ReportedMembers {
                 StateOrLabels::Labels(changed) => {
                     if let Some(known) = self.members.get(&changed.node) {
                         let member = known.clone().with_record(&changed.name, &changed.labels);
-                        self.report(member.with_rtt(node).await?).await;
+                        self.report(member.with_details(node).await?).await;
                     }
                 }
             }
@@ -242,7 +252,6 @@ impl ReportedMembers {
             transition.identity.addr,
             transition.state,
         );
-        member.boot = transition.identity.boot;
         if let Some(known) = self.members.get(&member.id) {
             member.labels.clone_from(&known.labels);
         }
@@ -257,7 +266,7 @@ impl ReportedMembers {
         );
         let deadline = Instant::now() + LABELS_WITHIN.saturating_sub(age);
         let member = member.complete(node, deadline).await?;
-        self.report(member.with_rtt(node).await?).await;
+        self.report(member.with_details(node).await?).await;
         Ok(())
     }
 

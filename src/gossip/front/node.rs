@@ -120,8 +120,8 @@ impl Node {
 
     /// Watches the live members as complete lists, which [assign keys](MemberList::owners) to them. A slow reader gets only the newest.
     ///
-    /// The first list comes when this node has synced with the cluster, or has found no member at its seeds. Each list has this node.
-    /// A member appears when its name and its labels have arrived.
+    /// The first list comes when this node has synced with the cluster, or has found no member at its seeds. Each list has this node,
+    /// unless a later one has its name. A member appears when its name and its labels have arrived.
     pub fn watch_member_lists(&self) -> Watch<MemberList> {
         Watch::of_newest(&self.runtime, member_list::follow)
     }

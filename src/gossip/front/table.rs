@@ -125,7 +125,8 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// As [`Self::put`] and [`Self::get`], and [`ErrorKind::NotFound`].
+    /// As [`Self::put`] and [`Self::get`], and [`ErrorKind::NotFound`]. For a [claim](Self::claim), that and [`ErrorKind::NotOwner`] mean
+    /// that it is lost.
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
@@ -140,8 +141,12 @@ impl Table {
     /// This node deletes its claim as soon as it shows a later entry of another node. Unlike a put that has lost, it then does not return
     /// when that entry ends. So a [watch](Self::watch) that yields another owner for the key tells that the claim is lost.
     ///
-    /// The entry stays a claim until it is removed. To change its value or renew its TTL, use [`Self::update`], which does not take the key
-    /// back from a successor.
+    /// The entry stays a claim until it is removed. To change its value or renew its TTL, use [`Self::update`]. That keeps the time of the
+    /// claim, so it never takes the key back, and it fails once this node has seen a successor. Each further `claim` takes the key again.
+    ///
+    /// To follow a [`MemberList`](crate::MemberList), claim each key that the list assigns to this node. Claim it again whenever the watch
+    /// shows another owner or a removal, because a node with an older list may claim later. A former owner need not remove its claim.
+    /// `examples/jobs` in the repository does that.
     ///
     /// This is no lock: both sides of a partition can hold a claim. And a claim returns if its node has never seen the later entry.
     ///

@@ -13,8 +13,9 @@ use crate::core::{
         ClusterSizeTuning, MemberHealth, MemberStatus, MemberTransition, Membership,
         MembershipConfig, TransitionsDropped,
     },
-    model::{Boot, Instant, Labels, Name, NodeId, Now, UnixMillis},
+    model::{Boot, Hlc, Instant, Labels, Name, NetworkId, NodeId, Now, UnixMillis},
     node::Node,
+    tables::NODES,
 };
 
 /// A member as this node sees it.
@@ -95,9 +96,21 @@ impl Handle {
             .await
     }
 
-    /// Returns the live members whose name and labels have arrived, including this node.
+    /// Returns when each of these members has published its name, which is at the end of its start.
     #[doc(hidden)]
-    pub async fn published_members(&self) -> Result<Vec<(MemberView, Name, Labels)>, Stopped> {
+    pub async fn name_times(&self, members: Vec<NodeId>) -> Result<Vec<Option<Hlc>>, Stopped> {
+        self.ask(move |node, _| {
+            members
+                .iter()
+                .map(|member| named_at(node, *member))
+                .collect()
+        })
+        .await
+    }
+
+    /// Returns the live members whose name and labels have arrived, including this node, with the time of each name.
+    #[doc(hidden)]
+    pub async fn published_members(&self) -> Result<Vec<(MemberView, Name, Labels, Hlc)>, Stopped> {
         self.ask(|node, now| {
             let membership = node.membership();
             let alive = membership
@@ -105,7 +118,12 @@ impl Handle {
                 .chain([membership.as_member().identity.node]);
             let published = alive.filter_map(|member| {
                 let (name, labels) = published_labels(node, member)?;
-                Some((view(membership, member, now)?, name, labels))
+                Some((
+                    view(membership, member, now)?,
+                    name,
+                    labels,
+                    named_at(node, member)?,
+                ))
             });
             published.collect()
         })
@@ -173,6 +191,14 @@ impl Handle {
         };
         self.ask(view).await
     }
+}
+
+fn named_at(node: &Node, member: NodeId) -> Option<Hlc> {
+    let key = NODES.key(&member);
+    let entry = node
+        .netdb()
+        .get(NetworkId::CLUSTER, NODES.as_str(), key.as_bytes());
+    Some(entry?.written)
 }
 
 fn view(membership: &Membership, node: NodeId, now: Now) -> Option<MemberView> {

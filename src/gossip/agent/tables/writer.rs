@@ -282,15 +282,20 @@ impl TableWriter {
                 .into_iter()
                 .zip(visible)
                 .map(|(TableEntry { table, key, value }, visible)| {
-                    let renewed = visible.filter(|visible| visible.ours && visible.value == value);
-                    let written = renewed.as_ref().map_or(written, |visible| visible.written);
                     let place = (network.id(), table.clone(), key.clone());
-                    let former = self.agent.temporary_entries.get(&place);
+                    let claimed = self.agent.temporary_entries.get(&place).claimed;
+                    let renewed = visible.filter(|visible| {
+                        visible.ours && visible.value == value && !options.is_claim
+                    });
+                    // Only a claim takes a key back, so other writes keep the time of one. Its successor may not have arrived yet.
+                    let kept = claimed
+                        .filter(|_| !options.is_claim)
+                        .or(renewed.as_ref().map(|visible| visible.written));
                     let content = Some(StoredValue {
                         value,
-                        written,
+                        written: kept.unwrap_or(written),
                         lifetime: lifetime.clone(),
-                        is_claim: options.is_claim || former.claimed.is_some(),
+                        is_claim: options.is_claim || claimed.is_some(),
                     });
                     CheckedWrite {
                         stored: EntryWrite {

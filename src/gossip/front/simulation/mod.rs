@@ -83,8 +83,15 @@ type Configure = Rc<dyn Fn(usize, NodeBuilder) -> NodeBuilder>;
 ///
 /// # Tasks of the program
 ///
-/// A pause or a kill affects the future of the program and its node. It does not reach the tasks that the program has spawned: they run
-/// until they call the node, and then wait. So run concurrent work with `tokio::join!` or `select!`, or in a `JoinSet`, which a kill drops.
+/// A pause or a kill affects the future of the program and its node. So it is best to run concurrent work with `tokio::join!` or
+/// `select!`. Tokio offers no way to freeze a spawned task, so that differs from a real process:
+///
+/// | fault | a task in the program's `JoinSet` | a task of `tokio::spawn` |
+/// |---|---|---|
+/// | pause | runs until it calls the node, and then waits | the same |
+/// | kill | is dropped with the program | runs until it calls the node, and then waits for ever |
+/// | restart of a running node | the same | keeps running; its calls fail with `Stopped`, and its watches end |
+///
 /// A panic in a spawned task fails the test only if the program passes it on.
 #[must_use = "a simulation does nothing until `run` is called"]
 #[non_exhaustive]
@@ -128,7 +135,7 @@ impl Simulation {
     }
 
     /// Changes the settings of each node, which is given by its number: its name, its labels or its timing. The secret is set, and all
-    /// nodes are seeds. The address cannot be changed.
+    /// nodes are seeds. The address cannot be changed. Several calls add up, and each applies to all nodes.
     ///
     /// ```
     /// # let simulation = weft_gossip::Simulation::new(0);
@@ -139,7 +146,9 @@ impl Simulation {
         mut self,
         configure: impl Fn(usize, NodeBuilder) -> NodeBuilder + 'static,
     ) -> Self {
-        self.configure = Rc::new(configure);
+        let earlier = self.configure;
+        self.configure =
+            Rc::new(move |number, builder| configure(number, earlier(number, builder)));
         self
     }
 

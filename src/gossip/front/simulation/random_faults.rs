@@ -42,7 +42,7 @@ impl SimulatedCluster {
         running.shuffle(&mut *rng);
         match (rng.random_range(0..7), running.as_slice()) {
             (0 | 1, [_, _, ..]) => {
-                self.partition(&running[..rng.random_range(1..=running.len() / 2)])
+                self.partition(&running[..rng.random_range(1..=running.len() / 2)]);
             }
             (2, &[victim, _, ..]) => {
                 self.kill(victim);

@@ -107,7 +107,7 @@ fn update_keeps_a_claim_and_does_not_take_the_key_back() {
         tokio::try_join!(first.claim("k", "1"), first.put("k", "2")).unwrap();
         first.update("k", "3").await.unwrap();
         first.update("k", "3").await.unwrap();
-        wait(1).await;
+        assert_eq!(values::<2>(cluster).await, ["3"; 2]);
 
         second.claim("k", "second").await.unwrap();
         wait(1).await;
@@ -119,6 +119,40 @@ fn update_keeps_a_claim_and_does_not_take_the_key_back() {
         second.remove("k").await.unwrap();
         assert_eq!(values::<2>(cluster).await, [""; 2]);
     });
+}
+
+#[test]
+fn only_a_claim_beats_a_successor_that_its_node_has_not_seen() {
+    for has_ttl in [false, true] {
+        idle(0, 2).run(async |cluster| {
+            let [mut first, second] = tables(cluster).await;
+            if has_ttl {
+                first = first.with_ttl(DEADLINE);
+            }
+            let keys = ["claimed", "put", "renewed", "updated"];
+            try_join_all(keys.map(|key| first.claim(key, "1")))
+                .await
+                .unwrap();
+            cluster.partition(&[0]);
+            wait(1).await;
+            try_join_all(keys.map(|key| second.claim(key, "second")))
+                .await
+                .unwrap();
+            wait(5).await;
+
+            first.claim("claimed", "1").await.unwrap();
+            first.put("put", "2").await.unwrap();
+            first.update("renewed", "1").await.unwrap();
+            first.update("updated", "2").await.unwrap();
+            assert_eq!(first.get("updated").await.unwrap().unwrap().value(), b"2");
+            cluster.heal();
+
+            wait(10).await;
+            let entries = first.list("").await.unwrap();
+            let owners = entries.iter().map(|entry| entry.owner_name().unwrap());
+            assert_eq!(Vec::from_iter(owners), ["n0", "n1", "n1", "n1"]);
+        });
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tokio::time::timeout;
-use weft_protocol::model::Boot;
+use weft_protocol::model::Hlc;
 
 use super::{idle, next, wait};
 use crate::{Member, MemberList, MemberState, NodeId};
@@ -82,9 +82,9 @@ fn new_member_takes_over_only_its_share() {
 
 #[test]
 fn list_has_the_latest_live_member_of_each_name() {
-    let start = |id, boot, state| Member {
+    let start = |id, time, state| Member {
         id: NodeId(id),
-        boot: Boot(boot),
+        named_at: Some(Hlc(time)),
         state,
         ..member("a", "")
     };
@@ -100,17 +100,46 @@ fn list_has_the_latest_live_member_of_each_name() {
 }
 
 #[test]
+fn running_predecessor_gets_the_list_with_its_successor() {
+    for seed in 0..4 {
+        let twins =
+            idle(seed, 3).configure(|number, builder| builder.name(["a", "b", "b"][number]));
+        twins.run(async |cluster| {
+            // Both start within one second.
+            for number in [1, 2] {
+                cluster.restart(number);
+                drop(cluster.node(number).await);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            wait(5).await;
+
+            let successor = cluster.node(2).await.id();
+            for number in 0..3 {
+                let node = cluster.node(number).await;
+                let list = next(&mut node.watch_member_lists()).await;
+                assert_eq!((list.len(), list[1].id), (2, successor));
+                assert_eq!(list, MemberList::from_iter(node.members().await.unwrap()));
+            }
+        });
+    }
+}
+
+#[test]
 fn first_list_of_a_new_node_is_complete() {
     for seed in 0..5 {
         let zoned = idle(seed, 6)
-            .configure(|number, builder| builder.label("zone", ["a", "b"][number % 2]));
+            .configure(|number, builder| builder.label("zone", ["a", "b"][number % 2]))
+            .configure(|_, builder| builder.label("role", "cache"));
         zoned.run(async |cluster| {
             cluster.delay(Duration::from_millis(200));
             cluster.restart(5);
 
             let first = next(&mut cluster.node(5).await.watch_member_lists()).await;
 
-            assert_eq!(names(&first), ["n0", "n1", "n2", "n3", "n4", "n5"]);
+            assert_eq!(
+                names(&first.with_label("role", "cache")),
+                ["n0", "n1", "n2", "n3", "n4", "n5"]
+            );
             assert_eq!(names(&first.with_label("zone", "b")), ["n1", "n3", "n5"]);
         });
     }
@@ -199,7 +228,7 @@ fn member(name: &str, zone: &str) -> Member {
         state: MemberState::Alive,
         labels: [("zone".to_owned(), zone.to_owned())].into(),
         rtt: None,
-        boot: Boot(1),
+        named_at: None,
     }
 }
 

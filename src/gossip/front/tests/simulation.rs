@@ -60,7 +60,7 @@ fn each_kind_of_failure_ends_the_run() {
             &|| {
                 idle(0, 1)
                     .nodes(1, async |_| Err::<(), _>("broken"))
-                    .run(long)
+                    .run(long);
             },
             "the program of node 1 has returned",
         ),
@@ -68,7 +68,7 @@ fn each_kind_of_failure_ends_the_run() {
             &|| {
                 Simulation::new(0)
                     .nodes(1, async |node| assert_eq!(node.name(), ""))
-                    .run(long)
+                    .run(long);
             },
             "the program of node 0 has panicked",
         ),
@@ -80,7 +80,7 @@ fn each_kind_of_failure_ends_the_run() {
             &|| {
                 idle(0, 1)
                     .configure(|_, builder| builder.name("a b"))
-                    .run(long)
+                    .run(long);
             },
             "node 0 has ended: name:",
         ),
@@ -92,7 +92,7 @@ fn each_kind_of_failure_ends_the_run() {
             &|| {
                 idle(0, 1)
                     .time_limit(DEADLINE)
-                    .run(async |_| pending::<()>().await)
+                    .run(async |_| pending::<()>().await);
             },
             "time limit of 120s",
         ),

@@ -258,7 +258,7 @@ impl Dialer {
     /// Sets the advertised address of this node.
     #[doc(hidden)]
     pub fn set_own_address(&self, address: IpAddr) {
-        if let Some(link) = PrivateLink::new(address) {
+        if let Some(link) = PrivateLink::new(address).filter(|_| self.shared.carrier.is_none()) {
             self.shared.private_link.get_or_init(|| link);
         }
     }
