@@ -171,8 +171,11 @@ async fn follow_start(
         transitions.mark_unchanged();
         let revision = *handle.revision().borrow();
         let published = handle.published_members().await?;
-        // A node that is leaving has removed its own name.
-        if published.iter().any(|(view, ..)| view.ours) {
+        // A node that is leaving has no keys to assign.
+        if published
+            .iter()
+            .any(|(view, ..)| view.ours && view.state.is_alive())
+        {
             let members = published
                 .into_iter()
                 .map(|(view, name, labels, named_at)| Member {
