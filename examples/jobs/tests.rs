@@ -37,7 +37,7 @@ fn check(seed: u64, take: impl AsyncFn(&Table, &str) -> Result<(), Error> + Copy
         let recorded = recorded.clone();
         async move {
             let record = |shards: &BTreeSet<String>| {
-                drop(recorded.borrow_mut().insert(node.name(), shards.clone()))
+                drop(recorded.borrow_mut().insert(node.name(), shards.clone()));
             };
             record(&BTreeSet::new());
             distribute(&node, take, record).await
