@@ -31,6 +31,17 @@ fn same_seed_gives_the_same_events() {
     }
 }
 
+/// Its time is the speed of the simulation that the documentation states.
+#[test]
+fn no_member_fails_in_a_calm_minute_of_five_nodes() {
+    idle(0, 5).run(async |cluster| {
+        let mut lists = cluster.node(0).await.watch_member_lists();
+        assert_eq!(next(&mut lists).await.len(), 5);
+
+        assert!(timeout(Duration::from_mins(1), lists.next()).await.is_err());
+    });
+}
+
 #[test]
 fn failure_names_its_seed_its_cause_and_the_faults() {
     let failure = failure_of(|| {
