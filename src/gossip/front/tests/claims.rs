@@ -103,8 +103,8 @@ fn update_keeps_a_claim_and_does_not_take_the_key_back() {
     idle(0, 2).run(async |cluster| {
         let [first, second] = tables(cluster).await;
         let first = first.with_ttl(DEADLINE);
-        // They share a commit unless the writer separates them.
-        tokio::try_join!(first.claim("k", "1"), first.put("k", "2")).unwrap();
+        first.claim("k", "1").await.unwrap();
+        first.put("k", "2").await.unwrap();
         first.update("k", "3").await.unwrap();
         first.update("k", "3").await.unwrap();
         assert_eq!(values::<2>(cluster).await, ["3"; 2]);
@@ -153,6 +153,33 @@ fn only_a_claim_beats_a_successor_that_its_node_has_not_seen() {
             assert_eq!(Vec::from_iter(owners), ["n0", "n1", "n1", "n1"]);
         });
     }
+}
+
+#[test]
+fn put_keeps_a_claim_that_waits_in_the_same_queue() {
+    idle(0, 2).run(async |cluster| {
+        let [first, second] = tables(cluster).await;
+        let keys = Vec::from_iter((0..20).map(|turns| turns.to_string()));
+        let write = async |turns: usize| {
+            let put = async {
+                for _ in 0..turns {
+                    tokio::task::yield_now().await;
+                }
+                first.put(&keys[turns], "").await
+            };
+            tokio::try_join!(first.claim(&keys[turns], ""), put)
+        };
+
+        try_join_all((0..keys.len()).map(write)).await.unwrap();
+
+        for key in &keys {
+            second.claim(key, "").await.unwrap();
+            second.replicated(1, DEADLINE).await.unwrap();
+            second.remove(key).await.unwrap();
+        }
+        wait(1).await;
+        assert_eq!(second.list("").await.unwrap(), []);
+    });
 }
 
 #[test]

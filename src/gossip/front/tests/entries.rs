@@ -2,7 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
-use super::{idle, keep, next, table_of, wait};
+use super::{idle, next, table_of, wait};
 use crate::{Change, Node, RemovalCause, Simulation};
 
 #[test]
@@ -99,21 +99,26 @@ fn first_entry_of_a_new_member_has_its_name_under_packet_loss() {
         pending::<()>().await;
     }
 
-    Simulation::new(0)
-        .nodes(2, keep)
-        .nodes(1, writer)
-        .run(async |cluster| {
-            let mut changes = table_of(cluster, 0).await.watch();
-            cluster.loss(0.3);
-
-            for _ in 0..20 {
-                let entry = loop {
-                    if let Change::Put(entry) = next(&mut changes).await {
-                        break entry;
-                    }
-                };
-                assert_eq!(entry.owner_name(), Some("n2"));
-                cluster.restart(2);
+    async fn reader(node: Node) {
+        let mut changes = node.table("t").unwrap().watch();
+        while let Some(change) = changes.next().await {
+            if let Change::Put(entry) = change {
+                assert_eq!(entry.owner_name(), Some("n0"));
             }
-        });
+        }
+    }
+
+    let simulation = Simulation::new(0).nodes(1, writer).nodes(4, reader);
+    simulation.run(async |cluster| {
+        cluster.loss(0.3);
+        for _ in 0..30 {
+            cluster.restart(0);
+            drop(cluster.node(0).await);
+            tokio::time::sleep(Duration::from_millis(700)).await;
+        }
+
+        cluster.heal();
+        wait(10).await;
+        assert_eq!(table_of(cluster, 1).await.list("").await.unwrap().len(), 1);
+    });
 }

@@ -101,7 +101,7 @@ fn list_has_the_latest_live_member_of_each_name() {
 
 #[test]
 fn running_predecessor_gets_the_list_with_its_successor() {
-    for seed in 0..4 {
+    for seed in 0..10 {
         let twins =
             idle(seed, 3).configure(|number, builder| builder.name(["a", "b", "b"][number]));
         twins.run(async |cluster| {

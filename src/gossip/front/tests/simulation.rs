@@ -31,6 +31,30 @@ fn same_seed_gives_the_same_events() {
     }
 }
 
+/// Tokio wakes the receivers of a watch channel in a random order.
+#[test]
+fn programs_that_wake_at_once_run_in_the_order_of_their_nodes() {
+    let order = Rc::<RefCell<Vec<_>>>::default();
+    let (signal, receiver) = tokio::sync::watch::channel(());
+    let recorded = order.clone();
+    let program = move |node: Node| {
+        let (order, mut receiver) = (recorded.clone(), receiver.clone());
+        async move {
+            while receiver.changed().await.is_ok() {
+                order.borrow_mut().push(node.name());
+            }
+        }
+    };
+
+    Simulation::new(0).nodes(3, program).run(async |_| {
+        for _ in 0..20 {
+            signal.send_replace(());
+            wait(1).await;
+            assert_eq!(order.take(), ["n0", "n1", "n2"]);
+        }
+    });
+}
+
 /// Its time is the speed of the simulation that the documentation states.
 #[test]
 fn no_member_fails_in_a_calm_minute_of_five_nodes() {
