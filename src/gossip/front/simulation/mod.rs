@@ -42,8 +42,8 @@ type Configure = Rc<dyn Fn(usize, NodeBuilder) -> NodeBuilder>;
 /// ```
 ///
 /// The nodes are real, with their protocols, writers and watches. Only datagrams, stream calls, clocks and randomness are replaced, and
-/// no TLS runs. A test needs no root, port or thread. Time advances when all tasks wait, so a calm minute of five nodes takes about
-/// half a second in a debug build, and one with faults a few seconds. For many seeds, set `[profile.dev.package."*"] opt-level = 1`.
+/// no TLS runs. A test needs no root, port or thread. Time advances when all tasks wait, so a calm minute of five nodes takes under
+/// a second in a debug build, and one with faults a few seconds. For many seeds, set `[profile.dev.package."*"] opt-level = 1`.
 ///
 /// ```
 /// use std::{future::pending, time::Duration};
