@@ -111,6 +111,56 @@ async fn node_with_a_data_directory_returns_with_its_entries_until_it_leaves() -
 }
 
 #[tokio::test]
+async fn cluster_with_tokens_has_member_lists_claims_and_names_of_owners() -> anyhow::Result<()> {
+    let first = local().name("first").start().await?;
+    let ours = first.network("app").await?.table("t")?;
+    ours.claim("k", "1").await?;
+    let second = joining(&first).await?.name("second").start().await?;
+    let theirs = second.network("app").await?.table("t")?;
+
+    let list = next(&mut second.watch_member_lists()).await?;
+    assert_eq!(
+        Vec::from_iter(list.iter().map(|member| &member.name)),
+        ["first", "second"]
+    );
+    let mut changes = ours.watch();
+    while next(&mut changes).await? != Change::Synced {}
+
+    theirs.claim("k", "2").await?;
+    let Change::Put(taken) = next(&mut changes).await? else {
+        anyhow::bail!("the claim has not arrived")
+    };
+    assert_eq!(taken.owner_name(), Some("second"));
+
+    theirs.remove("k").await?;
+    // The lost claim may show for a moment, until its deletion is stored.
+    while !matches!(next(&mut changes).await?, Change::Removed(_)) {}
+    assert_eq!(ours.get("k").await?, None);
+    Ok(())
+}
+
+#[tokio::test]
+async fn single_time_of_the_full_library_reaches_its_failure_detector() -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
+    let socket = place.path().join("weft.sock");
+    let time = Duration::from_millis(4_321);
+
+    let builder = local().timing(weft::node::Timing::SuspectFor, time);
+    let _node = builder.control_socket(&socket).start().await?;
+
+    let settings = weft::api::client::Client::new(socket).membership().await?;
+    let changed = settings
+        .figures
+        .iter()
+        .filter(|setting| setting.value != setting.default);
+    assert_eq!(
+        Vec::from_iter(changed.map(|setting| (&*setting.name, &*setting.value))),
+        [("suspect-for", "4321ms")]
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn reader_that_misses_changes_arrives_at_the_table() -> anyhow::Result<()> {
     let node = local().start().await?;
     let table = node.network("app").await?.table("t")?;
