@@ -595,6 +595,12 @@ impl Handle {
         self.ask(|node, _| node.propagation_delays().clone()).await
     }
 
+    /// See [`Node::sent_by_kind`].
+    #[doc(hidden)]
+    pub async fn sent_by_kind(&self) -> Result<Vec<(&'static str, u64)>, Stopped> {
+        self.ask(|node, _| node.sent_by_kind()).await
+    }
+
     /// Returns the current time of the loop's clocks.
     pub async fn now(&self) -> Result<Now, Stopped> {
         self.ask(|_, now| now).await

@@ -58,6 +58,12 @@ impl Context {
         Ok(self.handle.propagation_delays().await?)
     }
 
+    /// Returns the metrics that the status of a node lacks, in the text format of Prometheus.
+    #[doc(hidden)]
+    pub async fn metrics_beyond_status(&self) -> Result<String, ControllerError> {
+        Ok(weft_agent::metrics::render_beyond_status(&self.handle).await?)
+    }
+
     /// Returns the other live nodes that are attached to a network.
     #[doc(hidden)]
     pub async fn other_members(&self, network: NetworkId) -> Result<Vec<NodeId>, ControllerError> {

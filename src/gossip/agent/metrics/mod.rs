@@ -2,7 +2,8 @@
 
 pub mod counters;
 mod help;
-pub mod propagation;
+mod propagation;
+mod traffic;
 
 use std::fmt::Display;
 
@@ -10,7 +11,7 @@ use weft_protocol::{
     fault::{NodeFault, Severity},
     membership::MemberStatus,
 };
-use weft_transport::Stopped;
+use weft_transport::{Handle, Stopped};
 
 use self::counters::CounterSample;
 pub use self::help::HELP;
@@ -73,7 +74,13 @@ pub async fn render(
         text.lines += &format!("# HELP weft_{name} {help}\n");
         text.add(name, "", value);
     }
-    Ok(text.lines + &propagation::render(&agent.handle.propagation_delays().await?))
+    Ok(text.lines + &render_beyond_status(&agent.handle).await?)
+}
+
+/// Returns the metrics that the status of a node lacks.
+pub async fn render_beyond_status(handle: &Handle) -> Result<String, Stopped> {
+    let delays = propagation::render(&handle.propagation_delays().await?);
+    Ok(traffic::render(&handle.sent_by_kind().await?) + &delays)
 }
 
 /// The samples of one metric must follow each other. No value of a label needs an escape: all are names, ids or fixed words.

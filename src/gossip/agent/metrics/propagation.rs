@@ -5,7 +5,7 @@ use weft_protocol::node::PropagationDelays;
 const NAME: &str = "weft_propagation_delay_seconds";
 
 /// Returns the histogram in the text format of Prometheus.
-pub fn render(delays: &PropagationDelays) -> String {
+pub(super) fn render(delays: &PropagationDelays) -> String {
     let seconds = |millis: u64| millis as f64 / 1_000.0;
     let bucket = |(bound, count)| format!("{NAME}_bucket{{le=\"{}\"}} {count}\n", seconds(bound));
     let buckets: String = delays.buckets().map(bucket).collect();

@@ -21,6 +21,7 @@ mod sending;
 mod shared_secret;
 mod stale;
 mod streamed_datagrams;
+mod traffic;
 mod udp_paths;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -37,6 +38,7 @@ use self::{
     backlog::Backlog,
     clock_offsets::{ASKED_FOR_WRITE, ClockOffsets},
     member_list::MemberListRequests,
+    traffic::SentBytes,
     udp_paths::UdpPaths,
 };
 use super::{
@@ -101,6 +103,7 @@ pub struct Node {
     member_lists: MemberListRequests,
     oversized_records: u64,
     stats: NodeStats,
+    sent: SentBytes,
 }
 
 impl Node {
@@ -151,6 +154,7 @@ impl Node {
             member_lists: MemberListRequests::new(now.instant),
             oversized_records: 0,
             stats: NodeStats::default(),
+            sent: SentBytes::default(),
         }
     }
 
@@ -262,7 +266,7 @@ impl Node {
         from: NodeId,
         request: &[u8],
     ) -> Result<Vec<u8>, NodeStreamError> {
-        match request.split_first() {
+        let reply = match request.split_first() {
             Some((&SYNC, request)) => {
                 let reply = self
                     .netdb
@@ -285,7 +289,8 @@ impl Node {
                     .count_rejected_from(from, RejectReason::Malformed);
                 Err(NodeStreamError::Unknown)
             }
-        }
+        };
+        reply.inspect(|reply| self.sent.add_stream_message(reply))
     }
 
     /// Handles the reply to a [`StreamCall`].
@@ -409,17 +414,13 @@ impl Node {
 
     /// Returns the next stream request to send.
     pub fn poll_stream(&mut self) -> Option<StreamCall> {
-        if let Some(call) = self.calls.pop_front() {
-            return Some(call);
-        }
-        if let Some(call) = self.poll_streamed_datagrams() {
-            return Some(call);
-        }
-        let StreamCall { id, request } = self.netdb.poll_stream()?;
-        Some(StreamCall {
-            id,
-            request: with_type(SYNC, &request),
-        })
+        let call = self.calls.pop_front();
+        let call = call.or_else(|| self.poll_streamed_datagrams()).or_else(|| {
+            let StreamCall { id, request } = self.netdb.poll_stream()?;
+            let request = with_type(SYNC, &request);
+            Some(StreamCall { id, request })
+        });
+        call.inspect(|call| self.sent.add_stream_message(&call.request))
     }
 
     /// Returns the next event.
@@ -780,6 +781,12 @@ impl Node {
     /// Returns how long the entries of other nodes have taken to arrive.
     pub fn propagation_delays(&self) -> &PropagationDelays {
         &self.delays
+    }
+
+    /// Returns the size of the sent messages for each kind of content.
+    #[doc(hidden)]
+    pub fn sent_by_kind(&self) -> Vec<(&'static str, u64)> {
+        self.sent.by_kind()
     }
 
     /// Returns the number of messages that were encrypted with an unknown key, or signed by an unknown authority.

@@ -93,6 +93,7 @@ impl Node {
         kind: RecordKind,
         body: &[u8],
     ) {
+        self.sent.add_record(kind, body);
         let batch = batches.entry((to, addr)).or_default();
         if !batch.has_room_for(body.len()) {
             let full = std::mem::take(batch);

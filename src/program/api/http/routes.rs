@@ -381,10 +381,8 @@ pub(super) async fn measure(State(api): State<Api>) -> Result<Exposition, Failur
         &ready_backends,
         &paths,
     );
-    let delays = api.controller.context.propagation_delays().await?;
-    Ok(Exposition(
-        text + &weft_agent::metrics::propagation::render(&delays),
-    ))
+    let of_gossip = api.controller.context.metrics_beyond_status().await?;
+    Ok(Exposition(text + &of_gossip))
 }
 
 async fn openapi() -> JsonObject {
