@@ -21,13 +21,13 @@ struct Round {
     begun: Instant,
     /// The arrival time at each node.
     at: Vec<Option<Duration>>,
+    missing: usize,
 }
 
 impl Round {
     /// Returns the time until the last arrival, or `None` if it is incomplete.
     fn last(&self) -> Option<Duration> {
-        let at: Option<Vec<Duration>> = self.at.iter().copied().collect();
-        at?.into_iter().max()
+        (self.missing == 0).then(|| self.at.iter().flatten().copied().max())?
     }
 }
 
@@ -39,9 +39,15 @@ impl Arrivals {
                 number: 0,
                 begun: Instant::now(),
                 at: vec![None; nodes],
+                missing: nodes,
             }),
             complete: Notify::new(),
         }
+    }
+
+    /// Returns the number of nodes.
+    pub fn nodes(&self) -> usize {
+        self.with(|round| round.at.len())
     }
 
     /// Starts a round: the time begins now.
@@ -49,6 +55,7 @@ impl Arrivals {
         self.with(|round| {
             round.number = number;
             round.at.fill(None);
+            round.missing = round.at.len();
             round.begun = Instant::now();
         });
     }
@@ -60,7 +67,8 @@ impl Arrivals {
             match round.at.get_mut(node) {
                 Some(at @ None) if round.number == number => {
                     *at = Some(after);
-                    round.last().is_some()
+                    round.missing -= 1;
+                    round.missing == 0
                 }
                 Some(_) | None => false,
             }

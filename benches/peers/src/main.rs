@@ -1,81 +1,128 @@
-//! Compares Weft, chitchat and memberlist, and prints the results.
+//! Compares Weft, chitchat and memberlist, and prints the results. It needs root, `ip` and util-linux.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
     reason = "it is a command line tool"
 )]
 
-use std::time::Duration;
-
-use anyhow::ensure;
-use clap::Parser;
-use peers::{
-    figures::SystemResults,
-    measure::{Plan, Sample, sample},
-    report,
-    systems::contenders,
+use std::{
+    collections::BTreeSet,
+    io::{BufRead, BufReader},
+    path::PathBuf,
+    process::{self, Command, Stdio},
+    time::Duration,
 };
 
-/// Compares Weft, chitchat and memberlist: the time until a write on one node reaches all others
+use anyhow::{Context, ensure};
+use clap::Parser;
+use peers::{
+    measure::{RUN, Run},
+    systems::{CONTENDERS, System},
+};
+use report::{Figure, Results};
+
+/// The figures of the plot, by the beginning of their title.
+const PLOTTED: [&str; 6] = [
+    "start: until all know all",
+    "start: processor time",
+    "start: traffic per pair",
+    "write: until all have it",
+    "idle: all nodes",
+    "crash: until all know it",
+];
+/// Prepares the network namespace of a run. The time limit also ends a process whose runtime is too busy for its own timers.
+const IN_NAMESPACE: &str =
+    r#"ip link set lo up && ulimit -n "$(ulimit -Hn)" && exec timeout --signal KILL 600 "$0""#;
+
+/// Compares Weft, chitchat and memberlist: their start, a write, their idle cost, and the detection of a crash
 #[derive(Debug, Parser)]
 struct Args {
-    /// Numbers of nodes; each value is a separate measurement
-    #[arg(long, value_delimiter = ',', default_value = "16,64", value_parser = clap::value_parser!(u16).range(2..=200))]
+    /// Sizes of the clusters, in ascending order. A system that fails at one size is left out of the larger ones
+    #[arg(long, value_delimiter = ',', default_value = "16", value_parser = clap::value_parser!(u16).range(2..=2_000))]
     nodes: Vec<u16>,
-    /// Number of writes for each system
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
-    /// Number of turns in which the systems alternate; the writes are divided among them
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..))]
-    turns: u16,
-    /// Duration of the idle measurement in each turn, in seconds
+    /// Number of runs of each system, in which the systems alternate. The results are their medians
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    runs: u16,
+    /// Number of writes in each run
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
+    writes: u16,
+    /// Duration of the idle measurements before and after the writes, in seconds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     idle: u64,
-    /// Time after which a write counts as lost, in seconds
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
-    limit: u64,
-    /// Measure only systems whose name contains this text
-    #[arg(long, value_name = "NAME")]
-    only: Option<String>,
+    /// Do not measure the detection of a crash
+    #[arg(long)]
+    no_crash: bool,
+    /// Measure only systems whose name contains one of these texts
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Draw the main figures over the number of nodes
+    #[arg(long, value_name = "FILE.svg")]
+    plot: Option<PathBuf>,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
-    let mut rows = Vec::new();
-    for nodes in &args.nodes {
-        rows.extend(measure(&args, usize::from(*nodes)).await?);
+fn main() -> anyhow::Result<()> {
+    if let Ok(run) = std::env::var(RUN) {
+        let run: Run = serde_json::from_str(&run)?;
+        let runtime = tokio::runtime::Runtime::new()?;
+        let result = runtime.block_on(run.execute());
+        process::exit(
+            result
+                .inspect_err(|error| eprintln!("{error:#}"))
+                .is_err()
+                .into(),
+        );
     }
-    ensure!(!rows.is_empty(), "no system matches --only");
-    println!("{}", report::table(&rows));
+    let args = Args::parse();
+    let mut contenders = CONTENDERS.to_vec();
+    contenders.retain(|contender| {
+        let name = contender.to_string();
+        args.only.is_empty() || args.only.iter().any(|only| name.contains(only))
+    });
+    ensure!(!contenders.is_empty(), "no system matches --only");
+    let mut results = Results::new(contenders.iter().map(ToString::to_string).collect());
+    let mut failed = BTreeSet::new();
+    for &nodes in &args.nodes {
+        for seed in 0..args.runs.into() {
+            for (column, &contender) in contenders.iter().enumerate() {
+                let run = Run {
+                    contender,
+                    nodes,
+                    writes: args.writes,
+                    idle: Duration::from_secs(args.idle),
+                    seed,
+                    has_crash: !args.no_crash,
+                    is_victim: false,
+                };
+                let record = |figure: Figure| {
+                    eprintln!("{contender}, {nodes} nodes: {figure}");
+                    results.insert(nodes, column, figure);
+                };
+                if !failed.contains(&contender) && !isolated(&run, record)? {
+                    println!("{contender} has not completed a run with {nodes} nodes.\n");
+                    failed.insert(contender);
+                }
+            }
+        }
+        println!("{}", results.table(nodes));
+    }
+    if let Some(path) = args.plot {
+        results.plot(&path, PLOTTED)?;
+    }
+    let has_weft_failed = failed.iter().any(|failed| failed.system == System::Weft);
+    ensure!(!has_weft_failed, "Weft has not completed a run");
     Ok(())
 }
 
-async fn measure(args: &Args, nodes: usize) -> anyhow::Result<Vec<SystemResults>> {
-    let is_wanted = |name: String| args.only.as_ref().is_none_or(|only| name.contains(only));
-    let mut contenders: Vec<_> = contenders(nodes)
-        .into_iter()
-        .filter(|contender| is_wanted(contender.to_string()))
-        .map(|contender| (contender, Vec::<Sample>::new()))
-        .collect();
-    let limit = Duration::from_secs(args.limit);
-    let turns = args.turns.min(args.rounds);
-    for turn in 0..turns {
-        let rounds = args.rounds / turns + u16::from(turn < args.rounds % turns);
-        let plan = Plan {
-            nodes,
-            rounds: usize::from(rounds),
-            idle: Duration::from_secs(args.idle),
-            limit,
-            seed: u64::from(turn),
-        };
-        for (contender, samples) in &mut contenders {
-            eprintln!("{nodes} nodes, turn {} of {turns}: {contender}", turn + 1);
-            samples.push(sample(*contender, plan).await?);
-        }
+/// Starts this program again in a new network namespace. Returns whether it succeeded.
+fn isolated(run: &Run, mut record: impl FnMut(Figure)) -> anyhow::Result<bool> {
+    let mut child = Command::new("unshare")
+        .args(["--net", "sh", "-c", IN_NAMESPACE])
+        .arg(std::env::current_exe()?)
+        .env(RUN, serde_json::to_string(run)?)
+        .stdout(Stdio::piped())
+        .spawn()?;
+    for line in BufReader::new(child.stdout.take().context("no output")?).lines() {
+        record(serde_json::from_str(&line?)?);
     }
-    let figures = contenders
-        .iter()
-        .map(|(contender, samples)| SystemResults::of(*contender, nodes, samples));
-    Ok(figures.collect())
+    Ok(child.wait()?.success())
 }

@@ -1,43 +1,57 @@
-//! The compared systems, each as a cluster of nodes in this process with real loopback sockets.
+//! The compared systems.
 
 mod chitchat;
 mod memberlist;
 mod weft;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
+use serde::{Deserialize, Serialize};
+
+pub use self::{chitchat::ChitchatPeer, memberlist::MemberlistPeer, weft::WeftPeer};
 use crate::arrivals::Arrivals;
 
-pub use self::{chitchat::ChitchatCluster, memberlist::MemberlistCluster, weft::WeftCluster};
+/// With its key in Weft, the entry that each node has from its start has 30 bytes. Memberlist has no entries.
+const FIRST_VALUE: &str = "has-just-begun";
+/// The ports are below those that the kernel assigns to outgoing connections.
+const FIRST_PORT: u16 = 20_000;
 
-/// A running cluster of one system.
+/// A running node of one system.
 ///
-/// Every node reports received writes to [`Arrivals`] with the notifications of its system: a watch, a subscription or a
-/// delegate. There is no polling.
+/// It reports received writes to [`Arrivals`] with the notifications of its system: a watch, a subscription or a delegate. There is
+/// no polling.
 #[expect(async_fn_in_trait, reason = "only the main task calls it")]
-pub trait Cluster: Sized {
-    /// Starts `nodes` nodes that join through the first one.
+pub trait Peer: Sized {
+    /// Starts a node. Its seed is the node with the number 0.
     async fn start(
         settings: Settings,
-        nodes: usize,
+        number: u16,
         arrivals: &Arc<Arrivals>,
     ) -> anyhow::Result<Self>;
 
-    /// Returns whether every node knows all others and is ready for writes.
-    async fn has_converged(&self) -> anyhow::Result<bool>;
+    /// Returns the number of live members, including this one. With Weft, each counts once its entry is visible.
+    async fn known(&self) -> usize;
 
-    /// Writes a value on one node.
-    async fn write(&self, node: usize, payload: String) -> anyhow::Result<()>;
+    /// Writes a value.
+    async fn write(&self, payload: String) -> anyhow::Result<()>;
 
-    /// Returns the number of bytes that all nodes have sent to their sockets.
-    async fn sent(&self) -> anyhow::Result<u64>;
+    /// Returns how often a member or its entry has disappeared; `None` if that is not observed.
+    fn removals(&self) -> Option<usize> {
+        None
+    }
 
-    /// Stops all nodes.
-    async fn stop(self) -> anyhow::Result<()>;
+    /// Returns the system's own counts of its traffic, with their titles.
+    async fn counts(&self) -> anyhow::Result<Vec<(String, f64)>> {
+        Ok(Vec::new())
+    }
+}
+
+fn address(number: u16) -> SocketAddr {
+    ([127, 0, 0, 1], FIRST_PORT + number).into()
 }
 
 /// A compared system.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum System {
     /// This project.
     Weft,
@@ -50,7 +64,7 @@ pub enum System {
 impl fmt::Display for System {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Weft => "weft",
+            Self::Weft => "Weft",
             Self::Chitchat => "chitchat",
             Self::Memberlist => "memberlist",
         })
@@ -58,7 +72,7 @@ impl fmt::Display for System {
 }
 
 /// The configuration of a system.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Settings {
     /// Its defaults for a local network.
     Default,
@@ -72,7 +86,7 @@ pub enum Settings {
 }
 
 /// A system with its configuration.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Contender {
     /// The system.
     pub system: System,
@@ -97,26 +111,24 @@ impl fmt::Display for Contender {
     }
 }
 
-/// Number of nodes from which chitchat uses an interval of 50 ms instead of 20 ms: 64 nodes already need more than one
-/// core.
-const CHITCHAT_LARGE: usize = 32;
+/// Each system with its defaults, and the others also with a short gossip interval.
+pub const CONTENDERS: [Contender; 5] = [
+    Contender::new(System::Weft, Settings::Default),
+    Contender::new(System::Chitchat, Settings::Default),
+    Contender::new(System::Chitchat, Settings::fast(3)),
+    Contender::new(System::Memberlist, Settings::Default),
+    Contender::new(System::Memberlist, Settings::fast(4)),
+];
 
-/// Returns the compared systems for a number of nodes: each one with its defaults, and the others also with their fastest
-/// useful configuration.
-pub fn contenders(nodes: usize) -> Vec<Contender> {
-    let chitchat_every = if nodes < CHITCHAT_LARGE { 20 } else { 50 };
-    let fast = |every, to| Settings::Fast {
-        every: Duration::from_millis(every),
-        to,
-    };
-    [
-        (System::Weft, Settings::Default),
-        (System::Chitchat, Settings::Default),
-        (System::Chitchat, fast(chitchat_every, 3)),
-        (System::Memberlist, Settings::Default),
-        (System::Memberlist, fast(20, 4)),
-    ]
-    .into_iter()
-    .map(|(system, settings)| Contender { system, settings })
-    .collect()
+impl Contender {
+    const fn new(system: System, settings: Settings) -> Self {
+        Self { system, settings }
+    }
+}
+
+impl Settings {
+    const fn fast(to: usize) -> Self {
+        let every = Duration::from_millis(20);
+        Self::Fast { every, to }
+    }
 }

@@ -1,7 +1,7 @@
 //! Measures clusters of up to 250 real daemons on one machine: several programs of Weft, and Serf.
 //!
 //! ```console
-//! # cargo run --release -p benches --bin large-cluster -- --nodes 25,100 --weft now=target/release/weft --serf
+//! # cargo run --release -p benches --bin large-cluster -- --nodes 25,100 --secret now=target/release/weft --serf
 //! ```
 //!
 //! Each cluster runs in mount, network and process namespaces of its own, which end with it. Needs root, `ip`, `nft` and
@@ -15,7 +15,6 @@
 mod cost;
 mod hosts;
 mod observations;
-mod report;
 mod system;
 mod traffic;
 mod workloads;
@@ -27,17 +26,26 @@ use std::{
 
 use anyhow::Context;
 use clap::Parser;
+use report::{Figure, Results};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
 };
 
-use self::{
-    report::{Figure, Results},
-    system::System,
-    workloads::Workload,
-};
+use self::{system::System, workloads::Workload};
+
+/// The figures of the plot, by the beginning of their title.
+const PLOTTED: [&str; 6] = [
+    "all start at once: until all see all",
+    "all start at once: processor time",
+    "all start at once: sent",
+    "one write until all show it, 0 %",
+    "one write until all show it, 30 %",
+    "kill -9 until hidden",
+];
+/// The figure that `--max-slowdown` compares. With packet loss, the delay depends on the timers and varies too much.
+const WRITE: &str = "one write until all show it, 0 % loss, ms";
 
 /// The variable with the [`Run`] of a process that is inside the namespaces.
 const RUN: &str = "WEFT_LARGE_CLUSTER_RUN";
@@ -48,7 +56,10 @@ struct Args {
     /// Sizes of the clusters
     #[arg(long, value_delimiter = ',', default_value = "100", value_parser = clap::value_parser!(u8).range(4..=250))]
     nodes: Vec<u8>,
-    /// A program of Weft and the title of its column; may be repeated
+    /// A program of Weft and the title of its column, for a cluster from a secret without a data plane; may be repeated
+    #[arg(long, value_name = "TITLE=PATH", value_parser = titled)]
+    secret: Vec<(String, PathBuf)>,
+    /// The same for a cluster with tokens and a network
     #[arg(long, value_name = "TITLE=PATH", value_parser = titled)]
     weft: Vec<(String, PathBuf)>,
     /// Also measure the program `serf`
@@ -57,6 +68,12 @@ struct Args {
     /// The workloads after the join; all if not given
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<Workload>,
+    /// Number of writes for each loss rate
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+    writes: u32,
+    /// Shares of the packets that are lost during the writes, in percent
+    #[arg(long, value_delimiter = ',', default_value = "0,30", value_parser = clap::value_parser!(u8).range(..100))]
+    loss: Vec<u8>,
     /// Number of runs with the last size. The results are their medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     runs: u8,
@@ -77,6 +94,8 @@ struct Run {
     system: System,
     nodes: u8,
     workloads: Vec<Workload>,
+    writes: u32,
+    loss: Vec<u8>,
     logs: Option<PathBuf>,
 }
 
@@ -87,18 +106,22 @@ async fn main() -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let args = Args::parse();
-    let programs = args.weft.into_iter();
-    let systems: Vec<(String, System)> = programs
-        .map(|(title, program)| (title, System::Weft(program)))
+    let with_tokens = args.weft.into_iter();
+    let systems: Vec<(String, System)> = (args.secret.into_iter())
+        .map(|(title, program)| (title, System::WeftWithSecret(program)))
+        .chain(with_tokens.map(|(title, program)| (title, System::WeftWithTokens(program))))
         .chain(args.serf.then(|| ("Serf".to_owned(), System::Serf)))
         .collect();
-    anyhow::ensure!(!systems.is_empty(), "name a program with --weft or --serf");
+    anyhow::ensure!(
+        !systems.is_empty(),
+        "name a program with --secret, --weft or --serf"
+    );
     let titles = systems.iter().map(|(title, _)| title.clone());
     let (mut results, mut code) = (Results::new(titles.collect()), ExitCode::SUCCESS);
     for &nodes in &args.nodes {
         let is_last = args.nodes.last() == Some(&nodes);
         let workloads = if args.plot.is_some() && !is_last {
-            vec![Workload::Endpoints, Workload::Write, Workload::Kill]
+            vec![Workload::Write, Workload::Kill]
         } else {
             args.workloads.clone()
         };
@@ -109,27 +132,29 @@ async fn main() -> anyhow::Result<ExitCode> {
                 system: system.clone(),
                 nodes,
                 workloads: workloads.clone(),
+                writes: args.writes,
+                loss: args.loss.clone(),
                 logs: logs.map(|logs| logs.join(format!("{title}-{nodes}"))),
             };
             let record = |figure: Figure| {
                 eprintln!("{title}, {nodes} nodes: {figure}");
-                results.insert(nodes, column, figure);
+                results.insert(nodes.into(), column, figure);
             };
             if !isolated(&run, record).await? {
                 eprintln!("{title}, {nodes} nodes: not completed");
                 code = ExitCode::FAILURE;
             }
         }
-        println!("{}", results.table(nodes));
+        println!("{}", results.table(nodes.into()));
         if let Some(factor) = args.max_slowdown
-            && let Err(error) = results.check_writes(nodes, factor)
+            && let Err(error) = results.check(WRITE, nodes.into(), factor)
         {
             eprintln!("{nodes} nodes: {error}");
             code = ExitCode::FAILURE;
         }
     }
     if let Some(path) = args.plot {
-        results.plot(&path)?;
+        results.plot(&path, PLOTTED)?;
     }
     Ok(code)
 }

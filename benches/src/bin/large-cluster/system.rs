@@ -1,6 +1,6 @@
 //! The measured systems: how to start, observe and write to a node.
 
-use std::{convert::Infallible, path::PathBuf, process::Command, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
@@ -18,46 +18,67 @@ use crate::{
     observations::{Item, Observations},
 };
 
-/// The network and table of the entries.
+/// The network of the entries in a cluster with tokens, and their table.
 pub(crate) const NETWORK: &str = "app";
 const TABLE: &str = "bench";
 /// Size of a value in bytes.
 const VALUE_LEN: usize = 100;
 /// Serf encrypts its gossip with this key, because Weft always encrypts.
 const SERF_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+/// The hosts reach only each other.
+const SECRET: &str = "3c9e71b4d0a85f26e7c13b98f4602da5b71e8c4f09d36a27e5b8c1f07d94a362";
 /// Pause before a watch connects again.
 const RECONNECT_AFTER: Duration = Duration::from_millis(100);
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum System {
-    /// A program of Weft.
-    Weft(PathBuf),
+    /// A program of Weft, with tables only.
+    WeftWithSecret(PathBuf),
+    /// A program of Weft, with Raft and a data plane.
+    WeftWithTokens(PathBuf),
     Serf,
 }
 
 impl System {
+    pub(crate) fn has_tokens(&self) -> bool {
+        matches!(self, Self::WeftWithTokens(_))
+    }
+
+    /// Returns the network of the entries.
+    pub(crate) fn network(&self) -> &'static str {
+        if self.has_tokens() {
+            NETWORK
+        } else {
+            "_cluster"
+        }
+    }
+
     /// Adds the command line of a node. Host 1 founds the cluster.
     pub(crate) fn add_daemon(&self, command: &mut Command, host: Host, token: &str) {
         let name = format!("n{host}");
         match self {
-            Self::Weft(program) => {
+            Self::WeftWithSecret(program) | Self::WeftWithTokens(program) => {
                 let files = hosts::files(host);
                 let arguments = UpArguments {
                     name: &name,
                     files: &files,
                     profile: "lan",
-                    dataplane: "kernel",
+                    dataplane: if self.has_tokens() { "kernel" } else { "none" },
                     listen: None,
                 };
                 arguments.add_to(command.arg(program));
                 command.args(["--docker", "off", "--wireguard", "userspace"]);
                 command.arg("--plugin-dir").arg(files.plugins());
                 command.arg("--socket").arg(files.socket());
-                let start = match host {
-                    1 => StartMode::Init,
-                    _ => StartMode::Join(([10, 1, 0, 1], 9338).into(), token.to_owned()),
-                };
-                start.add_to(command);
+                let seed = SocketAddr::from(([10, 1, 0, 1], 9338));
+                if !self.has_tokens() {
+                    command.env("WEFT_SECRET", SECRET);
+                    command.args(["--join", &seed.to_string()]);
+                } else if host == 1 {
+                    StartMode::Init.add_to(command);
+                } else {
+                    StartMode::Join(seed, token.to_owned()).add_to(command);
+                }
             }
             Self::Serf => {
                 let address = format!("10.1.0.{host}");
@@ -74,8 +95,9 @@ impl System {
     pub(crate) async fn write(&self, host: Host, key: &str) -> anyhow::Result<()> {
         let value = "x".repeat(VALUE_LEN);
         match self {
-            Self::Weft(_) => {
-                let path = format!("networks/{NETWORK}/tables/{TABLE}/entries?key={key}");
+            Self::WeftWithSecret(_) | Self::WeftWithTokens(_) => {
+                let network = self.network();
+                let path = format!("networks/{network}/tables/{TABLE}/entries?key={key}");
                 call(host, "PUT", &path, json!({ "value": value })).await?;
             }
             Self::Serf => {
@@ -131,8 +153,8 @@ pub(crate) async fn follow_members(host: Host, seen: Observations) {
 }
 
 /// Follows the entries that the workloads write.
-pub(crate) async fn follow_entries(host: Host, seen: Observations) {
-    follow_table(host, NETWORK, TABLE, Item::Entry, seen).await;
+pub(crate) async fn follow_entries(host: Host, network: &'static str, seen: Observations) {
+    follow_table(host, network, TABLE, Item::Entry, seen).await;
 }
 
 /// Follows the entries of the overlay driver in a network.

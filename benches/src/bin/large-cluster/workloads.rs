@@ -12,6 +12,7 @@ use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
+use report::{Figure, median};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{
@@ -26,14 +27,15 @@ use crate::{
     cost::{self, Cost, Mark},
     hosts::{self, Host, Hosts},
     observations::{Item, Observations},
-    report::{Figure, median},
     system::{self, NETWORK, System, call},
     traffic::Mesh,
 };
 
-/// Number of writes for each loss rate, and the time between them.
-const WRITES: u32 = 20;
+/// The time between two writes, and the number of these intervals in which the idle cost is measured.
 const WRITE_EVERY: Duration = Duration::from_millis(300);
+const IDLE_INTERVALS: u32 = 20;
+/// A slower write has probably waited for a digest or for a timer of TCP.
+const SLOW_WRITE: Duration = Duration::from_millis(400);
 const KILLS: usize = 3;
 /// Duration of the measurement of idle nodes, and the pause before it.
 const IDLE: Duration = Duration::from_secs(20);
@@ -46,7 +48,7 @@ const REPEATED_FOR: Duration = Duration::from_secs(120);
 pub(crate) enum Workload {
     /// Twenty seconds without work
     Idle,
-    /// Each node creates an endpoint at the same time, twice
+    /// Each node creates an endpoint at the same time, twice; only with tokens
     Endpoints,
     /// Single writes, without and with packet loss
     Write,
@@ -79,13 +81,15 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
             continue;
         }
         match (workload, cluster.is_weft()) {
-            (Workload::Endpoints, true) => cluster.endpoints().await?,
+            (Workload::Endpoints, _) if cluster.run.system.has_tokens() => {
+                cluster.endpoints().await?
+            }
             (Workload::Write, _) => cluster.write().await?,
             (Workload::Kill, _) => cluster.kill().await?,
             (Workload::Idle, _) => cluster.idle().await?,
             (Workload::Restart, true) => cluster.restart().await?,
             (Workload::Partition, true) => cluster.partition().await?,
-            (_, false) => {}
+            (Workload::Endpoints, _) | (_, false) => {}
         }
     }
     Ok(())
@@ -109,14 +113,14 @@ impl MeasuredCluster {
         self.seen
             .until_shown(&[Item::Member(1)], 1, founded.at)
             .await?;
-        if self.is_weft() {
+        if self.run.system.has_tokens() {
             let (answer, _) = repeated(1, "GET", "token", Value::Null).await?;
             self.token = answer["token"].as_str().context("no token")?.to_owned();
         }
         let others: Vec<Host> = self.hosts.all().skip(1).collect();
         let mark = self.start(&others).await?;
         let took = self.until_whole(mark.at).await?;
-        print(
+        Figure::print(
             "all start at once: until all see all, s",
             took.as_secs_f64(),
         );
@@ -124,14 +128,12 @@ impl MeasuredCluster {
     }
 
     async fn write_own_entries(&mut self) -> anyhow::Result<()> {
-        let mark = self.mark().await?;
-        let subnets = json!([{ "prefix": "10.64.0.0/16" }]);
-        self.create_network(subnets).await?;
-        let took = mark.at.elapsed().as_secs_f64();
-        print("create a network: until it is synced everywhere, s", took);
-        self.finish("create a network", &mark).await?;
+        if self.run.system.has_tokens() {
+            self.create_network().await?;
+        }
+        let network = self.run.system.network();
         for (host, (_, tasks)) in &mut self.daemons {
-            tasks.spawn(system::follow_entries(*host, self.seen.clone()));
+            tasks.spawn(system::follow_entries(*host, network, self.seen.clone()));
         }
         for (title, prefix) in [("all write for the first time", "n"), ("all write", "m")] {
             self.calm().await?;
@@ -160,14 +162,14 @@ impl MeasuredCluster {
     async fn write(&mut self) -> anyhow::Result<()> {
         let failures = self.seen.state().false_failures;
         let mark = Mark::now(&mut self.hosts).await?;
-        sleep(WRITE_EVERY * WRITES).await;
+        sleep(WRITE_EVERY * IDLE_INTERVALS).await;
         let idle = mark.cost(&mut self.hosts).await?;
-        for loss in [0, 30] {
+        for loss in self.run.loss.clone() {
             let mark = Mark::now(&mut self.hosts).await?;
             let lossy = (loss > 0).then(|| format!("numgen random mod 100 < {loss}"));
             hosts::drop_packets(lossy.as_slice())?;
             let this = &*self;
-            let writes = (0..WRITES).map(|number| async move {
+            let writes = (0..this.run.writes).map(|number| async move {
                 sleep(WRITE_EVERY * number).await;
                 let host = Host::try_from(number * 7 % u32::from(this.run.nodes))? + 1;
                 let (key, start) = (format!("loss-{loss}-{number}"), Instant::now());
@@ -179,32 +181,35 @@ impl MeasuredCluster {
                 anyhow::Ok(shown.unwrap_or(Ok(Duration::MAX))?)
             });
             let took = try_join_all(writes).await?;
-            sleep_until(mark.at + WRITE_EVERY * WRITES).await;
+            sleep_until(mark.at + WRITE_EVERY * self.run.writes).await;
             let cost = mark.cost(&mut self.hosts).await?;
             self.print_cost_of_write(loss, &cost, &idle);
             let slowest = took.iter().filter(|took| **took != Duration::MAX).max();
             let title = format!("slowest write, {loss} % loss, ms");
-            print(&title, slowest.map_or(0.0, Duration::as_secs_f64) * 1e3);
+            Figure::print(&title, slowest.map_or(0.0, Duration::as_secs_f64) * 1e3);
             let late = took.iter().filter(|took| **took == Duration::MAX).count();
             let title = format!("one write until all show it, {loss} % loss, ms");
-            print(&title, median(took.iter().map(Duration::as_secs_f64)) * 1e3);
+            Figure::print(&title, median(took.iter().map(Duration::as_secs_f64)) * 1e3);
+            let slow = took.iter().filter(|took| **took > SLOW_WRITE).count();
+            let title = format!("writes that take more than {SLOW_WRITE:?}, {loss} % loss");
+            Figure::print(&title, slow as f64);
             let title = format!("writes that take more than 10 s, {loss} % loss");
-            print(&title, late as f64);
+            Figure::print(&title, late as f64);
         }
         hosts::drop_packets(&[])?;
         self.until_whole(Instant::now()).await?;
         let failures = self.seen.state().false_failures - failures;
-        print("writes: healthy members reported as down", failures.into());
+        Figure::print("writes: healthy members reported as down", failures.into());
         self.calm().await
     }
 
     /// Prints what one write costs in addition to an idle cluster.
-    fn print_cost_of_write(&self, loss: u32, cost: &Cost, idle: &Cost) {
+    fn print_cost_of_write(&self, loss: u8, cost: &Cost, idle: &Cost) {
         let share = cost.took.div_duration_f64(idle.took);
         let print_added = |what: &str, nodes: usize, of: &dyn Fn(&Cost) -> Option<f64>| {
             if let Some((total, idle)) = of(cost).zip(of(idle)) {
-                let added = (total - idle * share) / f64::from(WRITES) / nodes as f64;
-                print(&format!("one write, {loss} % loss: {what}"), added);
+                let added = (total - idle * share) / f64::from(self.run.writes) / nodes as f64;
+                Figure::print(&format!("one write, {loss} % loss: {what}"), added);
             }
         };
         let receivers = self.size() - 1;
@@ -239,8 +244,8 @@ impl MeasuredCluster {
             failures += self.seen.state().false_failures;
         }
         self.seen.state().separated.clear();
-        print("kill -9: healthy members reported as down", failures.into());
-        print(
+        Figure::print("kill -9: healthy members reported as down", failures.into());
+        Figure::print(
             "kill -9 until hidden everywhere, s",
             median(took.iter().map(Duration::as_secs_f64)),
         );
@@ -255,17 +260,17 @@ impl MeasuredCluster {
         let seconds = cost.took.as_secs_f64();
         let node_seconds = seconds * self.size() as f64;
         let share = cost.processor.as_secs_f64() / node_seconds;
-        print("idle: processor time per node, % of a core", share * 1e2);
-        print(
+        Figure::print("idle: processor time per node, % of a core", share * 1e2);
+        Figure::print(
             "idle: wake-ups per node and second",
             cost.wake_ups / node_seconds,
         );
-        print(
+        Figure::print(
             "idle: sent per node, B/s",
             median(cost.sent.iter().map(|sent| *sent as f64)) / seconds,
         );
         let resident = self.hosts.resident()? as f64 / self.size() as f64;
-        print("idle: resident memory per node, MB", resident / 1e6);
+        Figure::print("idle: resident memory per node, MB", resident / 1e6);
         Ok(())
     }
 
@@ -274,12 +279,14 @@ impl MeasuredCluster {
         self.stop(&all, Signal::SIGTERM).await?;
         let mark = self.start(&all).await?;
         let took = self.until_whole(mark.at).await?;
-        print(
+        Figure::print(
             "all restart: until all entries are back, s",
             took.as_secs_f64(),
         );
         self.finish("all restart", &mark).await?;
-        repeated(self.run.nodes, "POST", "cluster/confirm", Value::Null).await?;
+        if self.run.system.has_tokens() {
+            repeated(self.run.nodes, "POST", "cluster/confirm", Value::Null).await?;
+        }
         self.mesh.check().await
     }
 
@@ -300,7 +307,7 @@ impl MeasuredCluster {
             .seen
             .until_shown(&members, half.into(), mark.at)
             .await?;
-        print(
+        Figure::print(
             "partition: until the other half is hidden, s",
             hidden.as_secs_f64(),
         );
@@ -310,18 +317,21 @@ impl MeasuredCluster {
         hosts::drop_packets(&[])?;
         let took = self.until_whole(mark.at).await?;
         self.seen.state().separated.clear();
-        print("healing: until all entries are back, s", took.as_secs_f64());
+        Figure::print("healing: until all entries are back, s", took.as_secs_f64());
         self.finish("healing", &mark).await?;
         self.mesh.check().await
     }
 
-    async fn create_network(&self, subnets: Value) -> anyhow::Result<()> {
-        let network = json!({ "name": NETWORK, "subnets": subnets });
+    async fn create_network(&mut self) -> anyhow::Result<()> {
+        let mark = self.mark().await?;
+        let network = json!({ "name": NETWORK, "subnets": [{ "prefix": "10.64.0.0/16" }] });
         repeated(1, "POST", "networks", network).await?;
         let path = format!("networks/{NETWORK}?wait_ms=30000");
         let hosts = self.hosts.all();
         try_join_all(hosts.map(|host| repeated(host, "GET", &path, Value::Null))).await?;
-        Ok(())
+        let took = mark.at.elapsed().as_secs_f64();
+        Figure::print("create a network: until it is synced everywhere, s", took);
+        self.finish("create a network", &mark).await
     }
 
     /// Creates and joins one endpoint on each node at the same time, and checks the traffic between them.
@@ -363,12 +373,12 @@ impl MeasuredCluster {
         }
         let items = peers.state().peers();
         let took = peers.until_shown(&items, self.size(), mark.at).await?;
-        print(
+        Figure::print(
             &format!("{title}: until all show all, s"),
             took.as_secs_f64(),
         );
         let refused: u32 = created.iter().map(|(.., refused)| refused).sum();
-        print(&format!("{title}: refused requests"), refused.into());
+        Figure::print(&format!("{title}: refused requests"), refused.into());
         self.finish(title, &mark).await?;
         let mut addresses = BTreeSet::new();
         for (host, netns, address, _) in created {
@@ -401,7 +411,8 @@ impl MeasuredCluster {
                 None => tasks.spawn(system::follow_members(host, seen)),
             };
             if !self.entries.is_empty() {
-                tasks.spawn(system::follow_entries(host, self.seen.clone()));
+                let network = self.run.system.network();
+                tasks.spawn(system::follow_entries(host, network, self.seen.clone()));
             }
             self.daemons.insert(host, (child, tasks));
         }
@@ -454,12 +465,12 @@ impl MeasuredCluster {
         self.calm().await?;
         let failures = self.seen.state().false_failures;
         let cost = mark.cost(&mut self.hosts).await?;
-        print(
+        Figure::print(
             &format!("{title}: processor time, s"),
             cost.processor.as_secs_f64(),
         );
         let sent: u64 = cost.sent.iter().sum();
-        print(&format!("{title}: sent, MB"), sent as f64 / 1e6);
+        Figure::print(&format!("{title}: sent, MB"), sent as f64 / 1e6);
         let pairs = (self.size() * (self.size() - 1)) as f64;
         for (what, count, divisor) in [
             ("wake-ups per pair", Some(cost.wake_ups), pairs),
@@ -473,10 +484,10 @@ impl MeasuredCluster {
             ("TLS connections", cost.counter(cost::CONNECTIONS), 1.0),
         ] {
             if let Some(count) = count {
-                print(&format!("{title}: {what}"), count / divisor);
+                Figure::print(&format!("{title}: {what}"), count / divisor);
             }
         }
-        print(
+        Figure::print(
             &format!("{title}: healthy members reported as down"),
             failures.into(),
         );
@@ -517,9 +528,4 @@ pub(crate) async fn repeated(
         }
         sleep(Duration::from_millis(250)).await;
     }
-}
-
-pub(crate) fn print(title: &str, value: f64) {
-    let title = title.to_owned();
-    println!("{}", json!(Figure { title, value }));
 }
