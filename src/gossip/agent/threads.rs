@@ -16,6 +16,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    thread,
 };
 
 use bytes::Bytes;
@@ -55,15 +56,15 @@ impl ProtocolThreads {
         }))
     }
 
-    /// Starts no thread, and runs the protocols in a runtime that the caller owns.
-    pub fn within(runtime: &Handle) -> Arc<Self> {
-        let borrowed = || ProtocolThread {
+    /// Starts no thread, and runs the protocols in runtimes that the caller owns.
+    pub fn within(gossip: &Handle, streams: &Handle) -> Arc<Self> {
+        let borrowed = |runtime: &Handle| ProtocolThread {
             handle: runtime.clone(),
             runtime: None,
         };
         Arc::new(Self {
-            gossip: borrowed(),
-            streams: borrowed(),
+            gossip: borrowed(gossip),
+            streams: borrowed(streams),
         })
     }
 
@@ -86,7 +87,7 @@ pub struct ProtocolThread {
 }
 
 impl ProtocolThread {
-    fn start(name: &'static str) -> io::Result<Self> {
+    pub fn start(name: &'static str) -> io::Result<Self> {
         let is_first = AtomicBool::new(true);
         // The first thread is the worker. Later ones run `spawn_blocking`.
         let next_name = move || match is_first.swap(false, Ordering::Relaxed) {
@@ -104,6 +105,18 @@ impl ProtocolThread {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
         })
+    }
+
+    /// Ends the tasks of some threads, and blocks until these have ended. It may be called in asynchronous code.
+    pub fn join_all<const N: usize>(threads: [&mut Self; N]) {
+        if !may_block() {
+            return;
+        }
+        // Tokio does not let a thread of a runtime wait for another runtime. Without a further thread, they end in the background.
+        thread::scope(|scope| {
+            let join = move || drop(threads.map(|thread| thread.runtime.take()));
+            drop(thread::Builder::new().spawn_scoped(scope, join));
+        });
     }
 
     pub fn handle(&self) -> &Handle {

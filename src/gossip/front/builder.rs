@@ -28,6 +28,7 @@ use crate::{
     Error, Node, Timing,
     error::{of_light, of_unknown},
     runtime::{self, Call, StateSender, no_thread},
+    shared_threads::ThreadGroup,
     system_host::host_name,
 };
 
@@ -185,7 +186,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Runs the node as tasks of a runtime, instead of on threads of its own. Dropping it then does not wait for its end.
+    /// Runs the node as tasks of a runtime, instead of on threads of this library. Dropping it then does not wait for its end.
     #[doc(hidden)]
     pub fn runtime(mut self, runtime: Handle) -> Self {
         self.runtime = Some(runtime);
@@ -223,40 +224,30 @@ impl NodeBuilder {
     }
 
     fn start_light(mut self) -> Result<Call<Node>, Error> {
-        let shared_runtime = self.runtime.take();
+        let of_program = self.runtime.take();
         let settings = self.into_light_settings()?;
         let seeds = settings.seeds.clone();
-        let run = |threads: Arc<ProtocolThreads>, state: StateSender, stop| -> Call<()> {
+        let (main, threads, group) = match of_program {
+            Some(main) => (main.clone(), ProtocolThreads::within(&main, &main), None),
+            None => {
+                let group = ThreadGroup::for_new_node().map_err(no_thread)?;
+                (group.main().clone(), group.protocols(), Some(group))
+            }
+        };
+        let run = move |state: StateSender, stop| -> Call<()> {
             Box::pin(async move {
                 let result = light::run(settings, &threads, &state, &stop).await;
-                threads.join().await;
                 result.map_err(of_light)
             })
         };
-        Ok(match shared_runtime {
-            Some(handle) => Box::pin(async move {
-                let threads = ProtocolThreads::within(&handle);
-                let started = runtime::start_task(
-                    handle,
-                    |state, stop| run(threads, state, stop),
-                    of_unknown,
-                );
-                let (thread, runtime) = started.await?;
-                Ok(Node {
-                    runtime,
-                    thread,
-                    seeds,
-                })
-            }),
-            None => {
-                let threads = ProtocolThreads::start().map_err(no_thread)?;
-                Node::start_with(
-                    Box::new(|state, stop| run(threads, state, stop)),
-                    seeds,
-                    of_unknown,
-                )
-            }
-        })
+        Ok(Box::pin(async move {
+            let (thread, runtime) = runtime::start_task(main, group, run, of_unknown).await?;
+            Ok(Node {
+                runtime,
+                thread,
+                seeds,
+            })
+        }))
     }
 
     fn into_light_settings(self) -> Result<LightSettings, Error> {

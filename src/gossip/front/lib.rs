@@ -40,8 +40,8 @@
 //! To share work among the members, a [`MemberList`] selects the owners of each key, and a [claim](Table::claim) hands a key over. With the
 //! feature `simulation`, the type `Simulation` runs your program on many nodes in `cargo test`, in virtual time and under faults.
 //!
-//! A node needs no root, no file and no daemon. It runs on three threads of its own, so its futures work with any executor, and a busy
-//! program is not reported as down. It logs through `tracing`.
+//! A node needs no root, no file and no daemon. It runs on three threads of the library, so its futures work with any executor, and a busy
+//! program is not reported as down. If a process has more nodes than cores, they share these threads. A node logs through `tracing`.
 //!
 //! The package `weft-node` has the same types and methods, and adds data directories, join tokens, networks and drivers. To use it
 //! without a change of your code, give it the name of this one in the manifest: `weft-gossip = { package = "weft-node", … }`.
@@ -55,6 +55,7 @@ mod members;
 mod node;
 mod retries;
 mod runtime;
+mod shared_threads;
 #[cfg(feature = "simulation")]
 mod simulation;
 mod system_host;

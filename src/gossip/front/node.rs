@@ -164,8 +164,8 @@ impl Node {
         self.measure().await
     }
 
-    /// Leaves the cluster, so that the others remove its entries at once. Then it releases its threads and its port. Only a lookup
-    /// of a name that is in progress keeps a thread, until the resolver of the system gives up.
+    /// Leaves the cluster, so that the others remove its entries at once. Then it releases its port, and the threads that no other node
+    /// uses. Only a lookup of a name that is in progress keeps a thread, until the resolver of the system gives up.
     ///
     /// # Errors
     ///

@@ -1,11 +1,11 @@
-//! The thread that runs the node, and the calls into it.
+//! The thread or the task that runs the node, and the calls into it.
 //!
 //! **Invariant:** all work of a node is a task that ends with it. So its end releases every port, file and thread, whatever
 //! tables and watches the program still has.
 
 use std::{
     io,
-    sync::{Arc, OnceLock, PoisonError, Weak},
+    sync::{Arc, OnceLock, PoisonError, Weak, mpsc},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -18,12 +18,13 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing_mutex::stdsync::Mutex;
-use weft_agent::{AgentError, NodeState, RunningNode};
+use weft_agent::{AgentError, NodeState, RunningNode, threads::may_block};
 use weft_transport::tasks::{TaskGroup, scheduled};
 
 use crate::{
     Error, ErrorKind,
     error::{ConvertError, of_agent},
+    shared_threads::ThreadGroup,
 };
 
 /// How long a call waits while the node starts again.
@@ -45,11 +46,17 @@ pub type RunNode = Box<
     dyn FnOnce(StateSender, CancellationToken) -> LocalBoxFuture<'static, Result<(), Error>> + Send,
 >;
 
-/// Stops the node when it is dropped, and waits for its thread.
+/// Stops the node when it is dropped, and waits for its end.
 pub(crate) struct NodeThread {
     stop: CancellationToken,
     /// Also `None` if the node runs in a runtime of the program.
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<UsedThreads>>,
+}
+
+enum UsedThreads {
+    Own(JoinHandle<()>),
+    /// The channel closes when the node has ended.
+    Shared(Arc<ThreadGroup>, mpsc::Receiver<()>),
 }
 
 /// Runs work in the node.
@@ -100,7 +107,7 @@ pub(crate) async fn start_thread(
         .map_err(no_thread)?;
     let thread = NodeThread {
         stop,
-        thread: Mutex::new(Some(thread)),
+        thread: Mutex::new(Some(UsedThreads::Own(thread))),
     };
     let runtime = created
         .await
@@ -109,15 +116,17 @@ pub(crate) async fn start_thread(
     Ok((thread, runtime.until_up().await?))
 }
 
-/// Starts a node as a task of an existing runtime, and waits until it is up.
+/// Starts a node as a task of an existing runtime, and waits until it is up. `group` has that runtime, unless the program owns it.
 pub(crate) async fn start_task(
     handle: Handle,
+    group: Option<Arc<ThreadGroup>>,
     run: impl FnOnce(StateSender, CancellationToken) -> Call<()>,
     convert: ConvertError,
 ) -> Result<(NodeThread, NodeRuntime), Error> {
+    let (running, ended) = mpsc::channel();
     let thread = NodeThread {
         stop: CancellationToken::new(),
-        thread: Mutex::default(),
+        thread: Mutex::new(group.map(|group| UsedThreads::Shared(group, ended))),
     };
     let states = StateSender::default();
     let runtime = NodeRuntime::new(handle.clone(), &states, convert);
@@ -125,6 +134,7 @@ pub(crate) async fn start_task(
     let node = run(states.clone(), thread.stop.clone());
     // The token of `thread` ends it.
     handle.spawn(scheduled(async move {
+        let _running = running;
         let _states = states;
         let _ended = shared.ended.clone().drop_guard();
         let ended = node.await;
@@ -161,11 +171,13 @@ impl NodeThread {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        // A driver may own the node, and drop it on this very thread.
-        if let Some(thread) = thread.filter(|thread| thread.thread().id() != thread::current().id())
-        {
-            // The missing result shows a panic.
-            let _ = thread.join();
+        match thread {
+            // A driver may own the node, and drop it on this very thread. The missing result shows a panic.
+            Some(UsedThreads::Own(thread)) if thread.thread().id() != thread::current().id() => {
+                drop(thread.join());
+            }
+            Some(UsedThreads::Shared(_group, ended)) if may_block() => drop(ended.recv()),
+            Some(_) | None => {}
         }
     }
 }

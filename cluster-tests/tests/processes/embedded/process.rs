@@ -3,6 +3,7 @@
 use std::{
     env, fs,
     net::{TcpListener, UdpSocket},
+    thread,
 };
 
 use cluster_tests::cluster::{Observation, until};
@@ -54,6 +55,25 @@ async fn start_on_a_host_without_an_address_ends_with_an_error() -> anyhow::Resu
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs root"]
+async fn light_node_opens_its_port_in_the_network_namespace_of_its_caller() -> anyhow::Result<()> {
+    let mut outside = Vec::new();
+    for _ in 0..thread::available_parallelism()?.get() {
+        outside.push(light().start().await?);
+    }
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
+    let is_up = std::process::Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status()?;
+    assert!(is_up.success());
+
+    let inside = light().listen(outside[0].address()).start().await?;
+
+    assert!(UdpSocket::bind(inside.address()).is_err());
+    Ok(())
+}
+
 async fn start_and_end_nodes() -> anyhow::Result<()> {
     setrlimit(
         Resource::RLIMIT_NOFILE,
@@ -89,6 +109,7 @@ async fn start_and_end_nodes() -> anyhow::Result<()> {
     }
     while changes.next().await.is_some() {}
     drop((first, table, changes));
+    start_and_end_light_nodes().await?;
     assert!(!tracing::dispatcher::has_been_set());
     // The kernel lists a thread for a moment after it was joined.
     until("the process is as before", async || {
@@ -98,6 +119,34 @@ async fn start_and_end_nodes() -> anyhow::Result<()> {
         }))
     })
     .await
+}
+
+async fn start_and_end_light_nodes() -> anyhow::Result<()> {
+    let cores = thread::available_parallelism()?.get();
+    let threads = || anyhow::Ok(fs::read_dir("/proc/self/task")?.count());
+    let before = threads()?;
+    let mut nodes = vec![light().start().await?];
+    for _ in 0..2 * cores.min(16) {
+        nodes.push(light().seed(nodes[0].address()).start().await?);
+    }
+    assert!(threads()? <= before + 3 * cores);
+
+    // Its threads have other nodes, so they stay.
+    let address = nodes.remove(0).address();
+
+    UdpSocket::bind(address)?;
+    TcpListener::bind(address)?;
+    let table = nodes[0].table("t")?;
+    table.put("k", "v").await?;
+    table.replicated(nodes.len() - 1, super::DEADLINE).await?;
+    Ok(())
+}
+
+fn light() -> weft_gossip::NodeBuilder {
+    let secret = "5f0c3a9be4d17268c1a04f7d93b62e85a7d4c019f3e86b2d50c97a1e84f36db2";
+    weft_gossip::Node::builder()
+        .secret(secret)
+        .listen("127.0.0.1:0")
 }
 
 fn process_state() -> anyhow::Result<Vec<String>> {
