@@ -1,10 +1,10 @@
 //! In a large network, the owner of a log checks that its pushes arrive.
 //!
-//! It adds a [`ProgressQuery`] to the datagrams for a sample of the receivers, and repeats it for those that do not confirm. A receiver
-//! that lacks the log entry pulls it. Its report proves packet loss, so the owner then asks all receivers. A lost push that this misses is
-//! found by the next digest.
+//! It adds a [`ProgressQuery`] to the datagrams for a sample of the receivers. If a few of them do not confirm, the owner asks all, and
+//! repeats that for those that do not confirm. A receiver that lacks the log entry pulls it. A node that has seen such a loss asks all at
+//! once for a while. A lost push that the sample misses is found by the next digest.
 //!
-//! A missing confirmation usually means a busy receiver. So the interval of the queries doubles until a report proves a loss, and they
+//! A missing confirmation may also mean a busy receiver. So the interval of the queries doubles until a report proves a loss, and they
 //! pause while many nodes write.
 //!
 //! This replaces the announcements of the receivers, which cost each of them a timer and two datagrams, and twenty datagrams with packet
@@ -26,13 +26,16 @@ use crate::{
     },
 };
 
-/// Number of receivers that are asked while no packet loss is known. With a loss of 10 %, 29 of 30 samples show it.
+/// Number of receivers that are asked while no packet loss is known. With a loss of 10 %, one sample in 850 misses it.
 const SAMPLE: usize = 32;
+/// Up to this many missing confirmations of a sample suggest packet loss. With more, either a report proves it, or the receivers are busy
+/// or do not know this node yet.
+const MISSING_MAX: usize = SAMPLE / 4;
 /// How often a query is repeated, without and with known packet loss. The remaining receivers are left to the digests.
 const REPETITIONS_MAX: u32 = 3;
 const REPETITIONS_MAX_LOSSY: u32 = 12;
 /// For how long all receivers are asked after a lost push, and after a lost probe. Probes are regular, so they also show slight loss.
-const AFTER_LOST_PUSH: Duration = Duration::from_secs(10);
+const AFTER_LOST_PUSH: Duration = Duration::from_mins(1);
 const AFTER_LOST_PROBE: Duration = Duration::from_mins(5);
 /// Limit of the doublings of the interval without a known loss.
 const DOUBLINGS_MAX: u32 = 5;
@@ -85,6 +88,10 @@ impl PushChecks {
         self.asks_all_until = now + AFTER_LOST_PROBE;
     }
 
+    pub(super) fn record_lost_push(&mut self, now: Instant) {
+        self.asks_all_until = self.asks_all_until.max(now + AFTER_LOST_PUSH);
+    }
+
     /// Returns whether a member checks its pushes.
     pub(super) fn is_checking(&self, node: NodeId) -> bool {
         self.checking.contains(&node)
@@ -129,6 +136,10 @@ impl Gossip {
         }
     }
 
+    fn knows_loss(&self, now: Instant) -> bool {
+        self.is_lossy || now < self.checks.asks_all_until
+    }
+
     /// Returns whether many nodes write. While datagrams are being lost, the checks are still needed.
     fn are_checks_paused(&self, now: Instant) -> bool {
         now < self.checks.many_write_until && !self.is_lossy()
@@ -144,8 +155,7 @@ impl Gossip {
         if seq == 0 {
             return;
         }
-        let has_loss = self.is_lossy || now < self.checks.asks_all_until;
-        let asks_all = has_loss && !self.are_checks_paused(now);
+        let asks_all = self.knows_loss(now) && !self.are_checks_paused(now);
         let (scope, count, patience) = if asks_all {
             (CheckScope::All, ring.len(), Duration::ZERO)
         } else {
@@ -162,7 +172,7 @@ impl Gossip {
         check.repetitions = 0;
         check.has_loss = false;
         for node in (check.first..check.first + count).map(|at| ring.get(at % ring.len())) {
-            if node != self.me && !self.silent.contains(&node) && check.waiting.insert(node) {
+            if node != self.me && check.waiting.insert(node) {
                 check.unasked.insert(node);
             }
         }
@@ -190,14 +200,14 @@ impl Gossip {
             }
             check.has_loss = true;
             check.repeat_at = check.repeat_at.min(now + response_time);
-            let until = &mut self.checks.asks_all_until;
-            *until = (now + AFTER_LOST_PUSH).max(*until);
+            self.checks.record_lost_push(now);
         }
     }
 
     /// Repeats the queries that were not confirmed in time.
     pub(crate) fn repeat_checks(&mut self, now: Instant, store: &mut LogStore) {
         let (response_time, is_lossy) = (self.response_time(), self.is_lossy());
+        let (is_overloaded, knows_loss) = (self.is_overloaded(), self.knows_loss(now));
         let paused_until = (self.are_checks_paused(now)).then_some(self.checks.many_write_until);
         self.checks.logs.retain(|&log, check| {
             if check.repeat_at <= now {
@@ -206,20 +216,24 @@ impl Gossip {
             if check.repeat_at > now {
                 return true;
             }
-            let limit = match check.scope {
-                CheckScope::Sample => REPETITIONS_MAX,
-                CheckScope::Growing | CheckScope::All => REPETITIONS_MAX_LOSSY,
+            let limit = if check.has_loss || (check.scope == CheckScope::All && knows_loss) {
+                REPETITIONS_MAX_LOSSY
+            } else {
+                REPETITIONS_MAX
             };
             if check.repetitions >= limit || store.position(&log).0 == 0 {
                 return false;
             }
-            if check.scope == CheckScope::Growing {
+            let missing = check.waiting.difference(&self.silent).count();
+            let suggests_loss = check.scope == CheckScope::Sample
+                && (1..=MISSING_MAX).contains(&missing)
+                && !is_overloaded;
+            if check.scope == CheckScope::Growing || suggests_loss {
                 check.scope = CheckScope::All;
                 check.waiting.extend(store.ring(log.network).others());
             }
-            check.waiting.retain(|node| {
-                !self.silent.contains(node) && store.owners().is_attached(*node, log.network)
-            });
+            // A member that is silent is also asked. With packet loss, a healthy one often is.
+            (check.waiting).retain(|node| store.owners().is_attached(*node, log.network));
             for &node in &check.waiting {
                 let seq = check.seq;
                 let query = QueuedMessage::ProgressQuery(ProgressQuery { log, seq });

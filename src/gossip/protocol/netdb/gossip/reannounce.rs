@@ -58,6 +58,7 @@ impl Gossip {
     /// Records the loss of a push: a log entry had to be pulled.
     pub(crate) fn record_loss(&mut self) {
         self.lossy_until = self.queues.now() + LOSSY_DURATION;
+        self.checks.record_lost_push(self.queues.now());
     }
 
     /// Schedules announcements of a new log entry, if datagrams are being lost.
