@@ -186,6 +186,9 @@ impl TransitionLog {
         let stored = self.members.entry(node).or_default();
         if let Some(last) = stored.transitions.back() {
             self.superseded.insert((last.revision, node));
+        } else {
+            // Most members have only one.
+            stored.transitions.reserve_exact(1);
         }
         stored.transitions.push_back(RevisedTransition {
             revision,

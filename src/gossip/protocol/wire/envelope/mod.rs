@@ -22,7 +22,7 @@
 //! once. Its records therefore contain the boot id of their recipient, or of the member that they describe
 //! ([`super::record`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use aws_lc_rs::{
     aead::{
@@ -50,6 +50,9 @@ pub const TAG_LEN: usize = 16;
 /// Limit of senders that a receiver remembers. At the limit the sender that was silent longest is forgotten, with its
 /// boot id and replay window.
 pub const SENDERS_MAX: usize = 16_384;
+
+/// Limit of the senders whose derived keys are cached. A key needs 0.7 kB, and a few microseconds to derive it again.
+const CACHED_SENDERS_MAX: usize = 128;
 
 /// The bit of the first byte that announces a founding id.
 const HAS_FOUNDING: u8 = 0x80;
@@ -384,6 +387,8 @@ pub struct Opener {
     keyring: Keyring,
     senders: BTreeMap<NodeId, Sender>,
     senders_max: usize,
+    /// The senders whose keys were derived last, oldest first.
+    derived_for: VecDeque<NodeId>,
     opened: u64,
     rejections: Rejections,
     founding: Option<Founding>,
@@ -402,6 +407,7 @@ impl Opener {
             keyring,
             senders: BTreeMap::new(),
             senders_max: SENDERS_MAX,
+            derived_for: VecDeque::new(),
             opened: 0,
             rejections: Rejections::default(),
             founding: None,
@@ -540,6 +546,14 @@ impl Opener {
         sender.window.mark(header.counter);
         if let Some(key) = derived {
             sender.keep(header, key);
+            self.derived_for.retain(|node| *node != header.sender);
+            self.derived_for.push_back(header.sender);
+        }
+        if self.derived_for.len() > CACHED_SENDERS_MAX
+            && let Some(oldest) = self.derived_for.pop_front()
+            && let Some(sender) = self.senders.get_mut(&oldest)
+        {
+            sender.keys = Vec::new();
         }
     }
 

@@ -321,6 +321,24 @@ fn longest_silent_sender_is_forgotten_at_the_limit() {
 }
 
 #[test]
+fn sender_whose_key_is_no_longer_cached_keeps_its_replay_window() {
+    let mut opener = opener();
+    let mut first = sealer_of(NodeId(1_000), Boot(1));
+    let replayed = first.seal(BOB, b"x").unwrap();
+    opener.open(&replayed).unwrap();
+
+    for node in (2_000..).take(CACHED_SENDERS_MAX) {
+        opener
+            .open(&sealer_of(NodeId(node), Boot(1)).seal(BOB, b"x").unwrap())
+            .unwrap();
+    }
+
+    assert!(opener.senders[&NodeId(1_000)].keys.is_empty());
+    assert_eq!(opener.open(&replayed).err(), Some(Rejected::Replayed));
+    assert!(opener.open(&first.seal(BOB, b"y").unwrap()).is_ok());
+}
+
+#[test]
 fn exhausted_counter_is_an_error() {
     let mut sealer = sealer();
     sealer.counter = u64::MAX - 1;
