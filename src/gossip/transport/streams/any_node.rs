@@ -13,8 +13,9 @@ use rustls::{
     version::TLS13,
 };
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
-use super::{Connection, StreamError, Tls};
+use super::{Connection, StreamError, Tls, segments::connect};
 use crate::{core::model::NodeId, trust::CertifiedName};
 
 impl Tls {
@@ -33,14 +34,55 @@ impl Tls {
                 .with_custom_certificate_verifier(Arc::new(verifier))
                 .with_no_client_auth();
         client.resumption = Resumption::disabled();
-        // The verifier accepts any node, so the requested name does not matter.
-        let (connector, name) = (Arc::new(client).into(), self.server_name(self.node()));
-        let opened = Connection::open(addr, (connector, 0), name, self.counters());
+        let connector = (Arc::new(client).into(), 0);
+        Ok(self.open_to_any(addr, connector, deadline, &|| ()).await?.0)
+    }
+
+    /// As [`Self::node_at`], with the certificate of this node. So requests can follow on the connection.
+    pub(super) async fn connect_to_any(
+        &self,
+        addr: SocketAddr,
+        deadline: Duration,
+        on_connected: &(dyn Fn() + Sync),
+    ) -> Result<(NodeId, Connection), StreamError> {
+        let (connector, epoch) = self.connector();
+        let mut client = ClientConfig::clone(connector.config());
+        (client.dangerous()).set_certificate_verifier(Arc::new(AnyNode(self.called())));
+        client.resumption = Resumption::disabled();
+        let (node, connection) = self
+            .open_to_any(
+                addr,
+                (Arc::new(client).into(), epoch),
+                deadline,
+                on_connected,
+            )
+            .await?;
+        Ok((node, connection.of_member(self)))
+    }
+
+    async fn open_to_any(
+        &self,
+        addr: SocketAddr,
+        connector: (TlsConnector, u64),
+        deadline: Duration,
+        on_connected: &(dyn Fn() + Sync),
+    ) -> Result<(NodeId, Connection), StreamError> {
+        let opened = async {
+            let stream = connect(addr).await;
+            let stream = stream.map_err(|source| StreamError::Unreachable { addr, source })?;
+            on_connected();
+            // The verifier accepts any node, so the requested name does not matter.
+            let name = self.server_name(self.node());
+            Connection::over(stream, addr, connector, name, self.counters()).await
+        };
         let connection = timeout(deadline, opened)
             .await
             .map_err(|_late| StreamError::NotSent { addr, deadline })??;
         let node = connection.certificate().and_then(|it| self.caller(it).ok());
-        node.ok_or(StreamError::ForeignCluster { addr })
+        Ok((
+            node.ok_or(StreamError::ForeignCluster { addr })?,
+            connection,
+        ))
     }
 }
 

@@ -74,11 +74,15 @@ impl Connection {
         addr: SocketAddr,
     ) -> BoxFuture<'_, Result<Self, StreamError>> {
         Box::pin(async move {
-            let mut connection =
-                Self::open(addr, tls.connector(), tls.server_name(node), tls.counters()).await?;
-            connection.guard = tls.allocator_guard().cloned();
-            Ok(connection)
+            let opened = Self::open(addr, tls.connector(), tls.server_name(node), tls.counters());
+            Ok(opened.await?.of_member(tls))
         })
+    }
+
+    /// Applies the rule of the founding id to all calls.
+    pub(super) fn of_member(mut self, tls: &Tls) -> Self {
+        self.guard = tls.allocator_guard().cloned();
+        self
     }
 
     /// Sends a request and waits for the response. The caller sets the deadline.

@@ -25,7 +25,9 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 
 use super::{
-    BODY_MAX, Connection, Limits, Service, StreamError, Tls, segments::record_stall,
+    BODY_MAX, Connection, Limits, Service, StreamError, Tls,
+    pool::{ConnectionPool, PeerAddress},
+    segments::record_stall,
     tls::expired_alert,
 };
 use crate::{
@@ -66,7 +68,7 @@ struct DialerState {
     tls: Tls,
     carrier: Option<Box<dyn CallCarrier>>,
     runtime: Handle,
-    pool: Arc<Mutex<ConnectionPool>>,
+    pool: Arc<ConnectionPool>,
     is_muted: AtomicBool,
     routes: watch::Sender<StreamRoutes>,
     private_link: OnceLock<PrivateLink>,
@@ -103,15 +105,10 @@ impl Dialer {
     /// As [`Self::new`]. With a carrier, the dialer opens no connections.
     #[doc(hidden)]
     pub fn with_carrier(tls: Tls, limits: &Limits, carrier: Option<Box<dyn CallCarrier>>) -> Self {
-        let pool = Arc::new(Mutex::new(ConnectionPool {
-            per_node: limits.idle_per_node,
-            in_all: limits.idle_in_all,
-            idle_for: limits.idle_for,
-            idle: BTreeMap::new(),
-        }));
+        let pool = Arc::new(ConnectionPool::new(limits));
         let mut reaper = JoinSet::new();
         if carrier.is_none() {
-            reaper.spawn(reap(Arc::clone(&pool), limits.idle_for));
+            reaper.spawn(Arc::clone(&pool).close_expired());
         }
         Self {
             shared: Arc::new(DialerState {
@@ -207,20 +204,42 @@ impl Dialer {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Bytes, StreamError>> {
         Box::pin(async move {
-            self.check_unmuted(addr)?;
-            let tls = &self.shared.tls;
-            let call = async {
-                if let Some(carrier) = &self.shared.carrier {
-                    return carrier.call(to, addr, service, request).await;
-                }
-                let opened = Connection::to_member(tls, to, addr);
-                let mut connection = self.connect_with(addr, opened).await?;
-                connection.call(service, request).await
-            };
-            let answer = tokio::time::timeout(deadline, call).await;
-            answer.unwrap_or_else(|_late| {
-                self.handle_stall((to, addr));
-                Err(StreamError::Late { addr, deadline })
+            self.session(to, addr)
+                .call(service, request, deadline)
+                .await
+        })
+    }
+
+    /// Begins several requests that are like that of [`Self::call_directly`], but share their connection.
+    #[doc(hidden)]
+    pub fn session(&self, to: NodeId, addr: SocketAddr) -> DirectSession<'_> {
+        DirectSession {
+            dialer: self,
+            peer: (to, addr),
+            connection: None,
+        }
+    }
+
+    /// As [`Self::session`], with the node that has an address now. It calls `on_connected` when a process has that address, however
+    /// long that needs for the handshake.
+    #[doc(hidden)]
+    pub fn session_at<'a>(
+        &'a self,
+        addr: SocketAddr,
+        deadline: Duration,
+        on_connected: &'a (dyn Fn() + Sync),
+    ) -> BoxFuture<'a, Result<DirectSession<'a>, StreamError>> {
+        Box::pin(async move {
+            if self.shared.carrier.is_some() {
+                let node = self.node_at(addr, deadline).await?;
+                on_connected();
+                return Ok(self.session(node, addr));
+            }
+            let open = self.shared.tls.connect_to_any(addr, deadline, on_connected);
+            let (node, connection) = self.open_with(addr, open).await?;
+            Ok(DirectSession {
+                connection: Some(connection),
+                ..self.session(node, addr)
             })
         })
     }
@@ -300,7 +319,7 @@ impl Dialer {
     /// The path may drop large packets. Its idle connections would then stall too, one after the other.
     fn handle_stall(&self, peer: PeerAddress) {
         if self.shared.carrier.is_none() && record_stall(peer.1) {
-            with(&self.shared.pool, |pool| pool.idle.remove(&peer));
+            self.shared.pool.close(peer);
         }
     }
 
@@ -345,14 +364,13 @@ impl Dialer {
     /// Returns whether to log a rejected certificate. Every call may fail for this reason, so the log lines are
     /// limited.
     fn may_log(&self) -> bool {
-        with(&self.shared.logged_at, |logged_at| {
-            let now = Instant::now();
-            let is_due = logged_at.is_none_or(|logged_at| now - logged_at >= LOG_EVERY);
-            if is_due {
-                *logged_at = Some(now);
-            }
-            is_due
-        })
+        let mut logged_at = (self.shared.logged_at.lock()).unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let is_due = logged_at.is_none_or(|logged_at| now - logged_at >= LOG_EVERY);
+        if is_due {
+            *logged_at = Some(now);
+        }
+        is_due
     }
 
     /// While a dialer is muted, its calls fail, and the event loop that uses it sends no datagrams.
@@ -379,7 +397,7 @@ impl Dialer {
 
     /// Returns the number of idle connections.
     pub fn idle(&self) -> usize {
-        with(&self.shared.pool, |pool| pool.len())
+        self.shared.pool.len()
     }
 
     async fn call_with_permit(
@@ -398,7 +416,7 @@ impl Dialer {
             sent.store(true, Ordering::Relaxed);
             return carrier.call(peer.0, peer.1, service, request).await;
         }
-        while let Some(mut connection) = with(&shared.pool, |pool| pool.take(peer)) {
+        while let Some(mut connection) = shared.pool.take(peer) {
             // Close connections with former credentials, so that none is used longer than its certificate is valid.
             if connection.epoch() != shared.tls.epoch() || !connection.is_open() {
                 continue;
@@ -408,18 +426,11 @@ impl Dialer {
             match connection.call(service, request).await {
                 // The server closed the connection while we wrote, most likely because it restarted.
                 Err(StreamError::Lost { .. }) => break,
-                answer => return self.finish(peer, connection, answer),
+                answer => return self.finish(peer, connection, service, answer),
             }
         }
-        let (to, addr) = peer;
-        let open = Connection::to_member(&shared.tls, to, addr);
-        let mut open = pin!(self.connect_with(addr, open));
-        // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
-        let opened = poll_fn(|context| {
-            let _entered = shared.runtime.enter();
-            open.as_mut().poll(context)
-        });
-        let mut connection = match opened.await {
+        let (_, addr) = peer;
+        let mut connection = match self.open(peer).await {
             Ok(connection) => connection,
             // The server may have received the request before the reused connection broke.
             Err(error) if sent.load(Ordering::Relaxed) => {
@@ -434,7 +445,26 @@ impl Dialer {
         };
         sent.store(true, Ordering::Relaxed);
         let answer = connection.call(service, request).await;
-        self.finish(peer, connection, answer)
+        self.finish(peer, connection, service, answer)
+    }
+
+    async fn open(&self, (to, addr): PeerAddress) -> Result<Connection, StreamError> {
+        self.open_with(addr, Connection::to_member(&self.shared.tls, to, addr))
+            .await
+    }
+
+    async fn open_with<T>(
+        &self,
+        addr: SocketAddr,
+        open: impl Future<Output = Result<T, StreamError>>,
+    ) -> Result<T, StreamError> {
+        let mut open = pin!(self.connect_with(addr, open));
+        // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
+        let opened = poll_fn(|context| {
+            let _entered = self.shared.runtime.enter();
+            open.as_mut().poll(context)
+        });
+        opened.await
     }
 
     /// Returns the connection to the pool if it can be reused after this response.
@@ -442,11 +472,11 @@ impl Dialer {
         &self,
         peer: PeerAddress,
         connection: Connection,
+        service: Service,
         answer: Result<Bytes, StreamError>,
     ) -> Result<Bytes, StreamError> {
         if matches!(answer, Ok(_) | Err(StreamError::Refused(_))) {
-            let now = Instant::now();
-            with(&self.shared.pool, |pool| pool.keep(peer, connection, now));
+            self.shared.pool.keep(peer, connection, service);
         }
         answer
     }
@@ -460,81 +490,63 @@ fn is_validity_error(error: &StreamError) -> bool {
     matches!(error, StreamError::NotValidNow { .. })
 }
 
-type PeerAddress = (NodeId, SocketAddr);
-
-/// The idle connections. Those of one node are sorted by the time of their last use, oldest first.
+/// Consecutive requests to exactly one address.
+#[doc(hidden)]
 #[derive(Debug)]
-struct ConnectionPool {
-    per_node: usize,
-    in_all: usize,
-    idle_for: Duration,
-    idle: BTreeMap<PeerAddress, Vec<IdleConnection>>,
+pub struct DirectSession<'a> {
+    dialer: &'a Dialer,
+    peer: PeerAddress,
+    connection: Option<Connection>,
 }
 
-#[derive(Debug)]
-struct IdleConnection {
-    connection: Connection,
-    since: Instant,
-}
-
-impl ConnectionPool {
-    fn len(&self) -> usize {
-        self.idle.values().map(Vec::len).sum()
+impl DirectSession<'_> {
+    pub fn node(&self) -> NodeId {
+        self.peer.0
     }
 
-    fn take(&mut self, peer: PeerAddress) -> Option<Connection> {
-        let idle = self.idle.get_mut(&peer)?;
-        let taken = idle.pop();
-        if idle.is_empty() {
-            self.idle.remove(&peer);
+    pub fn address(&self) -> SocketAddr {
+        self.peer.1
+    }
+
+    /// If the connection of the former request breaks, this one is sent again on a new one.
+    pub fn call<'a>(
+        &'a mut self,
+        service: Service,
+        request: &'a [u8],
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, StreamError>> {
+        let (dialer, (to, addr)) = (self.dialer, self.peer);
+        Box::pin(async move {
+            dialer.check_unmuted(addr)?;
+            let call = async {
+                if let Some(carrier) = &dialer.shared.carrier {
+                    return carrier.call(to, addr, service, request).await;
+                }
+                loop {
+                    let (mut connection, is_reused) = match self.connection.take() {
+                        Some(connection) => (connection, true),
+                        None => (dialer.open((to, addr)).await?, false),
+                    };
+                    let answer = connection.call(service, request).await;
+                    if !(is_reused && matches!(answer, Err(StreamError::Lost { .. }))) {
+                        self.connection = answer.is_ok().then_some(connection);
+                        return answer;
+                    }
+                }
+            };
+            let answer = tokio::time::timeout(deadline, call).await;
+            answer.unwrap_or_else(|_late| {
+                dialer.handle_stall((to, addr));
+                Err(StreamError::Late { addr, deadline })
+            })
+        })
+    }
+
+    /// Leaves the connection to the next sync with this member.
+    pub fn keep(self) {
+        if let Some(connection) = self.connection {
+            (self.dialer.shared.pool).keep(self.peer, connection, Service::Sync);
         }
-        Some(taken?.connection)
-    }
-
-    fn keep(&mut self, peer: PeerAddress, connection: Connection, now: Instant) {
-        if self.idle.get(&peer).map_or(0, Vec::len) >= self.per_node {
-            return;
-        }
-        if self.len() >= self.in_all {
-            self.close_oldest();
-        }
-        self.idle.entry(peer).or_default().push(IdleConnection {
-            connection,
-            since: now,
-        });
-    }
-
-    fn close_oldest(&mut self) {
-        let oldest = self
-            .idle
-            .iter()
-            .filter_map(|(peer, idle)| Some((idle.first()?.since, *peer)))
-            .min();
-        let Some((_, peer)) = oldest else { return };
-        if let Some(idle) = self.idle.get_mut(&peer) {
-            idle.remove(0);
-        }
-        self.idle.retain(|_, idle| !idle.is_empty());
-    }
-
-    fn expire(&mut self, now: Instant) {
-        let idle_for = self.idle_for;
-        self.idle.retain(|_, idle| {
-            idle.retain_mut(|idle| now - idle.since < idle_for && idle.connection.is_open());
-            !idle.is_empty()
-        });
-    }
-}
-
-/// Calls `work` with the locked value. `work` cannot panic with the value half changed, so a poisoned lock is valid.
-fn with<P, T>(shared: &Mutex<P>, work: impl FnOnce(&mut P) -> T) -> T {
-    work(&mut shared.lock().unwrap_or_else(PoisonError::into_inner))
-}
-
-async fn reap(pool: Arc<Mutex<ConnectionPool>>, idle_for: Duration) {
-    loop {
-        tokio::time::sleep(idle_for / 6).await;
-        with(&pool, |pool| pool.expire(Instant::now()));
     }
 }
 
@@ -551,13 +563,34 @@ mod tests {
         let limits = Limits::default();
         let shortly_before = Instant::now() + limits.idle_for - Duration::from_secs(1);
 
-        with(&dialer.shared.pool, |pool| pool.expire(shortly_before));
+        dialer.shared.pool.expire(shortly_before);
         let kept = dialer.idle();
         let after = Instant::now() + limits.idle_for;
-        with(&dialer.shared.pool, |pool| pool.expire(after));
+        dialer.shared.pool.expire(after);
 
         assert_eq!((kept, dialer.idle()), (1, 0));
         until(|| server.tls.stats().open == 0).await;
+    }
+
+    #[tokio::test]
+    async fn requests_of_a_session_and_the_next_sync_share_a_connection_that_closes_soon() {
+        let (cluster, server) = served(2).await;
+        let (dialer, to) = (cluster.dialer(5), server.tls.node());
+
+        let mut session = dialer
+            .session_at(server.addr, TIME_LIMIT, &|| ())
+            .await
+            .unwrap();
+        assert_eq!(session.node(), to);
+        for service in [Service::Reachability, Service::Sync] {
+            session.call(service, &[], TIME_LIMIT).await.unwrap();
+        }
+        session.keep();
+        let sync = dialer.call(to, server.addr, Service::Sync, Bytes::new(), TIME_LIMIT);
+        sync.await.unwrap();
+        (dialer.shared.pool).expire(Instant::now() + Duration::from_secs(5));
+
+        assert_eq!((dialer.tls().stats().dialed, dialer.idle()), (1, 0));
     }
 
     #[tokio::test]

@@ -21,6 +21,7 @@ mod counters;
 mod dialer;
 pub mod frame;
 mod listener;
+mod pool;
 pub(crate) mod segments;
 mod tls;
 
@@ -52,9 +53,9 @@ pub use allocator_guard::AllocatorGuard;
 pub use cluster_time::ClusterTime;
 pub(crate) use connection::Connection;
 pub use counters::{CloseReason, StreamStats};
-#[doc(hidden)]
-pub use dialer::CallCarrier;
 pub use dialer::Dialer;
+#[doc(hidden)]
+pub use dialer::{CallCarrier, DirectSession};
 pub use frame::{ANONYMOUS_BODY_MAX, BODY_MAX};
 pub use listener::{serve, serve_within};
 pub use tls::{Tls, check_seed};
@@ -178,7 +179,7 @@ pub struct Limits {
     pub idle_per_node: usize,
     /// Maximum number of idle connections in total. At the limit, the longest idle one is closed.
     pub idle_in_all: usize,
-    /// How long an idle connection is kept.
+    /// How long an idle connection is kept. After a sync that is a few seconds at most.
     pub idle_for: Duration,
 }
 
