@@ -9,6 +9,7 @@
 
 pub mod addresses;
 pub mod allocators;
+pub mod bursts;
 pub mod chaos;
 pub mod check;
 pub mod clock;

@@ -22,7 +22,7 @@ use weft_state::{
     model::{Boot, Generation, Hlc, NodeId},
     netdb, node,
     paths::PathPlan,
-    wire::{renewal::CertificateStatus, signature::ChecksumSigner},
+    wire::{renewal::CertificateStatus, signature::EmptySigner},
 };
 use weft_store::Store;
 use weft_transport::{
@@ -431,7 +431,7 @@ fn node_config(
         generation,
         keyring: member.identity.ring.keys.clone(),
         signer: if tls.has_shared_secret() {
-            Arc::new(ChecksumSigner::new(member.identity.node))
+            Arc::new(EmptySigner::new(member.identity.node))
         } else {
             tls.signer().clone()
         },

@@ -25,7 +25,7 @@ use weft_protocol::{
 };
 use weft_transport::{
     Stopped,
-    streams::{CallRejection, Caller, Service, StreamError},
+    streams::{CallRejection, Caller, DirectSession, Service, StreamError},
 };
 
 use crate::{
@@ -36,7 +36,7 @@ use crate::{
 /// Time limit of the connection that checks the address of a node. Overload extends it.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(1_500);
 /// Time limit for the answer of a member that checks this node's address.
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+pub(crate) const CHECKED_WITHIN: Duration = Duration::from_secs(4);
 /// Interval at which the addresses of callers are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// For how long a call shows that the caller is running.
@@ -222,7 +222,7 @@ impl PeerReachability {
         node: NodeId,
         addr: SocketAddr,
     ) -> Result<Reachability, StreamError> {
-        self.check_within(node, addr, ANSWER_WITHIN).await
+        self.check_within(node, addr, CHECKED_WITHIN).await
     }
 
     #[doc(hidden)]
@@ -232,6 +232,16 @@ impl PeerReachability {
         addr: SocketAddr,
         limit: Duration,
     ) -> Result<Reachability, StreamError> {
+        self.check_in(&mut self.agent.dialer.session(node, addr), limit)
+            .await
+    }
+
+    pub(crate) async fn check_in(
+        &self,
+        session: &mut DirectSession<'_>,
+        limit: Duration,
+    ) -> Result<Reachability, StreamError> {
+        let addr = session.address();
         let ours = self.agent.handle.own_state().await;
         let member =
             ours.map_err(|stopped| StreamError::Refused(CallRejection(stopped.to_string())))?;
@@ -239,9 +249,7 @@ impl PeerReachability {
             member,
             called: addr,
         });
-        let service = Service::Reachability;
-        let dialer = &self.agent.dialer;
-        let answer = dialer.call_directly(node, addr, service, &request, limit);
+        let answer = session.call(Service::Reachability, &request, limit);
         codec::decode(&answer.await?).map_err(|malformed| StreamError::BadAnswer {
             addr,
             reason: malformed.to_string(),

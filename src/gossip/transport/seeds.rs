@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use super::handle::{Handle, PutError, Stopped};
 use crate::core::{
-    membership::MemberUpdate,
     model::{NetworkId, NodeId},
+    node::SeedList,
 };
 
 impl Handle {
@@ -32,9 +32,14 @@ impl Handle {
 
     /// See [`Node::meet`](crate::core::node::Node::meet).
     #[doc(hidden)]
-    pub async fn meet(&self, seed: NodeId, members: Vec<MemberUpdate>) -> Result<(), Stopped> {
-        self.ask(move |node, now| node.meet(now, seed, members))
-            .await
+    pub async fn meet(&self, seed: NodeId, list: SeedList) -> Result<(), Stopped> {
+        self.ask(move |node, now| node.meet(now, seed, list)).await
+    }
+
+    /// Returns whether many nodes are starting.
+    #[doc(hidden)]
+    pub async fn has_start_burst(&self) -> Result<bool, Stopped> {
+        self.ask(|node, _| node.netdb().has_start_burst()).await
     }
 
     /// See [`Node::keep_listed`](crate::core::node::Node::keep_listed).

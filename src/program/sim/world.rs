@@ -18,11 +18,11 @@ use weft_core::{
     membership::{Identity, MemberStatus, MemberUpdate},
     model::{Boot, ClusterId, Generation, Instant, NetworkId, NodeId, Now, UnixMillis},
     netdb::{CallId, PutMode, StreamCall, WriteError},
-    node::{MEMBERS_REQUEST, Node, NodeConfig, NodeEvent, decode_member_list},
+    node::{MEMBERS_REQUEST, Node, NodeConfig, NodeEvent, SeedList},
     wire::{
         founding::FOUNDING_LEN,
         keyring::{ClusterKey, KeyId, Keyring},
-        signature::{ChecksumSigner, Unsigned},
+        signature::{EmptySigner, Unsigned},
         versions::{NEWEST, OLDEST},
     },
 };
@@ -225,9 +225,9 @@ impl<O: Observer> Simulation<O> {
         let reply = self.with(seed, |node, now| {
             node.handle_stream(now, requester, MEMBERS_REQUEST)
         });
-        if let Some(members) = reply.and_then(|reply| decode_member_list(&reply.ok()?).ok()) {
+        if let Some(list) = reply.and_then(|reply| SeedList::decode(&reply.ok()?).ok()) {
             let seed = self.machines[seed].id;
-            self.with(at, |node, now| node.meet(now, seed, members));
+            self.with(at, |node, now| node.meet(now, seed, list));
         }
     }
 
@@ -304,7 +304,7 @@ impl<O: Observer> Simulation<O> {
             generation: Generation::begun_by(boot),
             keyring,
             signer: if self.has_shared_secret {
-                Arc::new(ChecksumSigner::new(self.machines[at].id))
+                Arc::new(EmptySigner::new(self.machines[at].id))
             } else {
                 Arc::new(Unsigned)
             },

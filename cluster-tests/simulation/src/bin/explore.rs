@@ -8,13 +8,14 @@
 )]
 
 use std::{
+    fmt::Display,
     io::{IsTerminal, stderr},
     process::ExitCode,
     time::Duration,
 };
 
 use clap::Parser;
-use simulation::{Chaos, Report, Violation, allocators, clock, shrink::shrink};
+use simulation::{Chaos, Report, Violation, allocators, bursts, clock, shrink::shrink};
 use tracing::Level;
 use tracing_subscriber::{
     filter::Targets,
@@ -52,6 +53,9 @@ struct Args {
     /// Start allocators in a cluster with a shared secret instead
     #[arg(long, conflicts_with_all = ["machines", "nat", "explicit", "trace"])]
     allocators: bool,
+    /// Start many nodes with a shared secret at once instead
+    #[arg(long, conflicts_with_all = ["machines", "nat", "explicit", "trace", "allocators"])]
+    bursts: bool,
     /// Maximum number of runs to shorten a failing schedule; 0 does not shorten it
     #[arg(long, default_value_t = 400)]
     shrink: usize,
@@ -83,7 +87,11 @@ impl Args {
 fn main() -> ExitCode {
     let args = Args::parse();
     if args.allocators {
-        return allocator_seeds(&args);
+        let run = |seed| allocators::run(seed, true).map(|groups| groups > 1);
+        return other_seeds(&args, run, "ended with several allocators");
+    }
+    if args.bursts {
+        return other_seeds(&args, bursts::run, "had a burst");
     }
     if let Some(seed) = args.seed {
         return one(&args, seed);
@@ -115,19 +123,24 @@ fn main() -> ExitCode {
     }
 }
 
-fn allocator_seeds(args: &Args) -> ExitCode {
-    let (mut failed, mut ran, mut split) = (0, 0, 0);
+/// Runs another simulation. `run` returns whether the seed has reached the case that `reached` describes.
+fn other_seeds<E: Display>(
+    args: &Args,
+    run: fn(u64) -> Result<bool, E>,
+    reached: &str,
+) -> ExitCode {
+    let (mut failed, mut ran, mut count) = (0, 0, 0);
     for seed in args.seeds() {
         ran += 1;
-        match allocators::run(seed, true) {
-            Ok(groups) => split += usize::from(groups > 1),
+        match run(seed) {
+            Ok(has_reached) => count += usize::from(has_reached),
             Err(violation) => {
                 failed += 1;
                 println!("seed {seed}: {violation}");
             }
         }
     }
-    println!("{ran} seeds, {failed} failed, {split} ended with several allocators");
+    println!("{ran} seeds, {failed} failed, {count} {reached}");
     ExitCode::from(u8::from(failed > 0))
 }
 

@@ -1,6 +1,6 @@
 //! Bounds for what 100 nodes send. `large-cluster` prints the same counts for real daemons.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use weft_core::{model::NetworkId, netdb::SyncState};
 use weft_sim::{
@@ -112,6 +112,24 @@ fn no_write_waits_for_a_digest_when_packet_loss_begins() {
 }
 
 #[test]
+fn no_receiver_that_lacks_a_write_is_left_out_of_its_check() {
+    // With 10 %, the sample of an early write has only lost confirmations. With 30 %, a receiver that lacks one is silent just then.
+    for (seed, loss) in [(100, 0.1), (103, 0.1), (109, 0.1), (101, 0.3), (107, 0.3)] {
+        let mut world = cluster(seed);
+        share_two_cores(&mut world);
+        world.links.loss = loss;
+
+        let slowest = write_on_some(&mut world);
+
+        assert!(
+            slowest < Some(Duration::from_millis(300)),
+            "{seed}: {slowest:?}"
+        );
+        assert_eq!(world.observer.pending(), 0);
+    }
+}
+
+#[test]
 fn slight_packet_loss_is_repaired_without_digests_once_it_is_known() {
     let mut world = cluster(4);
     world.links.loss = 0.02;
@@ -218,6 +236,96 @@ fn join_costs_few_datagrams_for_each_pair() {
     let pairs = (NODES * (NODES - 1)) as f64;
     assert!(cost.datagrams / pairs < 2.5, "{cost:?}");
     assert!(cost.requests < 10.0 * NODES as f64, "{cost:?}");
+}
+
+#[test]
+fn start_with_a_secret_sends_each_log_once_to_each_node() {
+    let mut world = seed_with_secret();
+    share_two_cores(&mut world);
+
+    let cost = Cost::of(&mut world, |world| start_with_entries(world, 1..NODES));
+
+    let pairs = (NODES * (NODES - 1)) as f64;
+    let nodes = world.machines.iter().flat_map(|machine| &machine.node);
+    let sent = Vec::from_iter(nodes.flat_map(|node| node.sent_by_kind()));
+    let limits = [
+        ("swim", 200.0),
+        ("member_list", 30.0),
+        ("push", 30.0),
+        ("repair", 10.0),
+        ("digest", 15.0),
+        ("sync", 320.0),
+        ("other", 2.0),
+    ];
+    for (kind, limit) in limits {
+        let bytes = sent.iter().filter(|(of, _)| *of == kind);
+        let bytes = bytes.map(|(_, bytes)| *bytes as f64).sum::<f64>() / pairs;
+        assert!(bytes < limit, "{kind}: {bytes}");
+    }
+    assert!(cost.datagrams / pairs < 1.8, "{cost:?}");
+    assert!(cost.requests < 12.0 * NODES as f64, "{cost:?}");
+    assert_eq!(world.observer.take_downs(), []);
+}
+
+#[test]
+fn single_start_with_a_secret_does_not_wait_for_the_tree() {
+    let mut world = seed_with_secret();
+    start_with_entries(&mut world, 1..NODES - 1);
+    world.run_for(secs(5));
+
+    world.machines[NODES - 1]
+        .disk
+        .attached
+        .insert(NetworkId::BUILT_IN);
+    world.join(NODES - 1, 0);
+    world.run_for(STEP);
+    let (address, value) = world.draw_entry(NetworkId::BUILT_IN);
+    world.put(NODES - 1, address, value);
+    let took = world.run_until(STEP / 5, secs(10), |world| all_show(world, NODES));
+
+    assert!(took.is_some_and(|took| took <= 2 * STEP), "{took:?}");
+}
+
+#[test]
+fn single_starts_do_not_prolong_a_burst() {
+    let mut world = seed_with_secret();
+
+    for at in 1..40 {
+        world.machines[at].disk.attached.insert(NetworkId::BUILT_IN);
+        world.join(at, 0);
+        world.run_for(if at < 25 { STEP / 5 } else { secs(1) });
+    }
+
+    let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+    assert!(nodes.all(|node| !node.netdb().has_start_burst()));
+}
+
+/// Returns a cluster with a shared secret in which only the first machine runs.
+fn seed_with_secret() -> World {
+    let mut world =
+        Simulation::unstarted(12, NODES, ArrivalObserver::default(), Default::default());
+    world.use_shared_secret();
+    start_with_entries(&mut world, 0..1);
+    world
+}
+
+/// Starts machines that write an entry, and waits until all show those of all.
+fn start_with_entries(world: &mut World, machines: Range<usize>) {
+    for at in machines.clone() {
+        world.machines[at].disk.attached.insert(NetworkId::BUILT_IN);
+        world.join(at, 0);
+        let (address, value) = world.draw_entry(NetworkId::BUILT_IN);
+        world.put(at, address, value);
+        world.run_for(Duration::from_millis(10));
+    }
+    let took = world.run_until(STEP, secs(5), |world| all_show(world, machines.end));
+    assert!(took.is_some());
+    world.run_for(secs(3));
+}
+
+fn all_show(world: &World, entries: usize) -> bool {
+    let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+    nodes.all(|node| node.netdb().list(NetworkId::BUILT_IN, None).len() == entries)
 }
 
 /// What all nodes have sent.

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use simulation::allocators::{self, AllocatorViolation};
+use simulation::{
+    allocators::{self, AllocatorViolation},
+    bursts,
+};
 use weft_core::model::NetworkId;
 use weft_sim::{NoObserver, Simulation, SimulationSettings, SyncedCluster};
 
@@ -72,6 +75,14 @@ fn member_that_is_kept_stays_listed() {
     let listed = world.with(0, |node, _| node.membership().list()).unwrap();
     let listed = Vec::from_iter(listed.iter().map(|member| member.identity.node));
     assert_eq!(listed, [kept, world.machines[0].id]);
+}
+
+#[test]
+fn nodes_that_start_at_once_converge_under_faults() {
+    let results =
+        (0..8).map(|seed| bursts::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+
+    assert!(results.filter(|has_burst| *has_burst).count() >= 4);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use weft_protocol::{
     model::{Boot, Generation, Labels, Name, NetworkId, NodeId},
     netdb::NetDbConfig,
     node::NodeConfig,
-    wire::{founding::Founding, signature::ChecksumSigner, versions::NEWEST},
+    wire::{founding::Founding, signature::EmptySigner, versions::NEWEST},
 };
 use weft_transport::{
     BindError,
@@ -230,7 +230,7 @@ impl LightNode {
             .protocols
             .spawn_on(scheduled(server), threads.streams.handle());
 
-        publish_own_entries(&running).await?;
+        publish_own_entries(&running, id == new_id).await?;
         self.spawn_background(&running, &search, &reachability, tasks);
         search.until_contacted().await;
         state.send_replace(Some(NodeState {
@@ -325,7 +325,7 @@ impl LightNode {
             boot,
             generation: Generation::begun_by(boot),
             keyring: secrets.keyring(),
-            signer: Arc::new(ChecksumSigner::new(node)),
+            signer: Arc::new(EmptySigner::new(node)),
             newest: NEWEST,
             membership: membership.clone(),
             netdb: NetDbConfig::of(membership.profile),
@@ -397,7 +397,10 @@ impl Drop for StartTasks {
 }
 
 /// Publishes the entries of the former start, the labels and the name.
-fn publish_own_entries(running: &RunningNode) -> BoxFuture<'_, Result<(), AgentError>> {
+fn publish_own_entries(
+    running: &RunningNode,
+    has_new_id: bool,
+) -> BoxFuture<'_, Result<(), AgentError>> {
     Box::pin(async move {
         let lock = running.agent.entry_locks.lock(NetworkId::BUILT_IN).await;
         running
@@ -409,7 +412,10 @@ fn publish_own_entries(running: &RunningNode) -> BoxFuture<'_, Result<(), AgentE
         let capabilities = [wire.as_str(), BUILT_IN_CAPABILITY, LIGHT_CAPABILITY].map(Name::new);
         running
             .members
-            .publish_start(capabilities.into_iter().collect::<Result<_, _>>()?)
+            .publish_start_as(
+                capabilities.into_iter().collect::<Result<_, _>>()?,
+                has_new_id,
+            )
             .await
     })
 }

@@ -109,6 +109,15 @@ impl Members {
     /// Publishes the labels, the capabilities and the name of this node, and ends its start. Call it after the stored entries were
     /// published.
     pub async fn publish_start(&self, capabilities: Vec<Name>) -> Result<(), AgentError> {
+        self.publish_start_as(capabilities, false).await
+    }
+
+    /// As [`Self::publish_start`]. A node with a new id has no former generation, so no member needs to store its end.
+    pub(crate) async fn publish_start_as(
+        &self,
+        capabilities: Vec<Name>,
+        has_new_id: bool,
+    ) -> Result<(), AgentError> {
         let Agent { node, handle, .. } = &*self.agent;
         let labels = self.labels_entry(&self.labels().await?);
         let record = NodeRecord {
@@ -123,7 +132,11 @@ impl Members {
         for entry in entries {
             put_until_done(|| handle.put_entry_deferred(NetworkId::CLUSTER, entry.clone())).await?;
         }
-        handle.ready().await?;
+        if has_new_id {
+            handle.end_hold().await?;
+        } else {
+            handle.ready().await?;
+        }
         self.agent.readiness.mark_restored();
         Ok(())
     }

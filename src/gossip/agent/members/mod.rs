@@ -24,6 +24,8 @@ use crate::{Agent, AgentError, tables::Reply};
 
 /// For how long after a member has come up its entries wait for its name.
 const OWNER_NAMED_WITHIN: Duration = Duration::from_secs(1);
+/// The same while many nodes start. Their logs then arrive in rounds.
+const NAMED_IN_BURST_WITHIN: Duration = Duration::from_secs(30);
 
 /// A member, with the data that it publishes.
 #[derive(Clone, Debug)]
@@ -204,12 +206,17 @@ impl Members {
             let handle = &self.agent.handle;
             if let Some(member) = handle.member(owner).await? {
                 let age = self.agent.clock.now().wall.0.saturating_sub(member.since.0);
-                let left = OWNER_NAMED_WITHIN.saturating_sub(Duration::from_millis(age));
-                if !left.is_zero() {
-                    let arrived = handle.until_record(NODES, owner, move |node, _| {
-                        !node.membership().is_alive(owner)
-                    });
-                    timeout(left, arrived).await.unwrap_or(Ok(()))?;
+                let age = Duration::from_millis(age);
+                for (limit, only_in_burst) in
+                    [(OWNER_NAMED_WITHIN, false), (NAMED_IN_BURST_WITHIN, true)]
+                {
+                    if age < limit {
+                        let arrived = handle.until_record(NODES, owner, move |node, _| {
+                            !node.membership().is_alive(owner)
+                                || (only_in_burst && !node.netdb().has_start_burst())
+                        });
+                        timeout(limit - age, arrived).await.unwrap_or(Ok(()))?;
+                    }
                 }
             }
             let published = handle.record(NODES, owner).await?;

@@ -154,6 +154,7 @@ impl MemberChanges {
             && named.view.transition.state.is_none()
         {
             labels.reported.remove(&named.view.transition.identity.node);
+            labels.labelled.remove(&named.view.transition.identity.node);
         }
         Ok(next.map(MemberWatchEvent::Transition))
     }
@@ -221,6 +222,8 @@ struct LabelWatch {
     /// A member that returns without its labels changes only this table.
     nodes: TableWatcher<NodeId, NodeRecord>,
     reported: BTreeMap<NodeId, Labels>,
+    /// The members for which the table of labels has had an entry.
+    labelled: BTreeSet<NodeId>,
     /// The members to compare.
     pending: BTreeSet<NodeId>,
 }
@@ -234,6 +237,7 @@ impl LabelWatch {
             labels: members.agent.handle.watch_table(LABELS),
             nodes: members.agent.handle.watch_table(NODES),
             reported: listed.collect(),
+            labelled: BTreeSet::new(),
             pending: BTreeSet::new(),
         }
     }
@@ -241,24 +245,38 @@ impl LabelWatch {
     async fn until_changed(&mut self) -> Result<(), Stopped> {
         tokio::select! {
             biased;
-            event = self.labels.next() => self.handle_event(event?),
-            event = self.nodes.next() => self.handle_event(event?),
+            event = self.labels.next() => {
+                let nodes = self.handle_event(event?);
+                self.labelled.extend(nodes);
+            }
+            event = self.nodes.next() => drop(self.handle_event(event?)),
         }
         Ok(())
     }
 
-    fn handle_event<V>(&mut self, event: RowEvent<NodeId, V>) {
+    /// Returns the members that have a row in the event.
+    fn handle_event<V>(&mut self, event: RowEvent<NodeId, V>) -> Vec<NodeId> {
         match &event {
             RowEvent::Snapshot(_) => self.pending.extend(self.reported.keys()),
             RowEvent::Removed { key, .. } => self.pending.extend([key]),
             RowEvent::Put { .. } | RowEvent::Synced => {}
         }
-        self.pending
-            .extend(event.into_rows().iter().map(|row| row.key));
+        let nodes = Vec::from_iter(event.into_rows().iter().map(|row| row.key));
+        self.pending.extend(&nodes);
+        nodes
     }
 
     async fn pending_change(&mut self, members: &Members) -> Result<Option<MemberLabels>, Stopped> {
         while let Some(&node) = self.pending.first() {
+            // Most members have no labels, and each question wakes the event loop.
+            let is_reported = self
+                .reported
+                .get(&node)
+                .is_some_and(|labels| !labels.is_empty());
+            if !is_reported && !self.labelled.contains(&node) && !members.has_had_labels(node) {
+                self.pending.remove(&node);
+                continue;
+            }
             let published = members.agent.handle.published_labels(node).await?;
             self.pending.remove(&node);
             let Some((name, labels)) = published else {

@@ -11,18 +11,18 @@ use tokio::{
 use weft_protocol::{
     membership::{MemberStatus, MemberUpdate},
     model::NodeId,
-    node::{MEMBERS_REQUEST, decode_member_list},
+    node::{MEMBERS_REQUEST, SeedList},
 };
 use weft_transport::{
     Handle, MemberView, RetryLog, Stopped,
-    streams::{Dialer, Service, StreamError},
+    streams::{Dialer, DirectSession, Service, StreamError},
 };
 
 use super::resolve;
 use crate::{
     address::{Advertised, HostPort},
     host::Host,
-    reachability::PeerReachability,
+    reachability::{CHECKED_WITHIN, PeerReachability},
 };
 
 /// Time limit for a response of a possible duplicate of this node, or of a seed.
@@ -125,16 +125,8 @@ impl MemberSearch {
     }
 
     async fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
-        self.node_within(addr, ANSWER_WITHIN).await.ok()
-    }
-
-    pub(super) async fn node_within(
-        &self,
-        addr: SocketAddr,
-        limit: Duration,
-    ) -> Result<NodeId, StreamError> {
-        let asked = self.dialer.node_at(addr, limit);
-        self.dialer.connect_with(addr, asked).await
+        let asked = self.dialer.node_at(addr, ANSWER_WITHIN);
+        self.dialer.connect_with(addr, asked).await.ok()
     }
 
     /// Returns the next few addresses at which members were last seen. Another member may have one of them now, or the former
@@ -167,33 +159,38 @@ impl MemberSearch {
         if alive.contains(&there) {
             return None;
         }
-        Some((
-            addr,
-            self.members_of(there, addr, ANSWER_WITHIN).await.ok()?,
-        ))
+        let list = self
+            .members_of(self.dialer.session(there, addr), ANSWER_WITHIN)
+            .await
+            .ok()?;
+        Some((addr, list.members))
     }
 
     /// Returns the member list of a node that this one does not know as alive.
     pub(super) async fn members_of(
         &self,
-        there: NodeId,
-        addr: SocketAddr,
+        mut session: DirectSession<'_>,
         limit: Duration,
-    ) -> Result<Vec<MemberUpdate>, StreamError> {
+    ) -> Result<SeedList, StreamError> {
+        let (there, addr) = (session.node(), session.address());
         // That node then knows this one, and at which address it was reached. Release 0.1.0 only sends its member list.
-        let checked = self.reachability.check_reachability(there, addr).await;
+        let checked = self
+            .reachability
+            .check_in(&mut session, CHECKED_WITHIN)
+            .await;
         if let Err(error) = &checked {
             tracing::debug!(%addr, %error, "the member cannot check the address of this node");
         }
-        let reply = (self.dialer).call_directly(there, addr, Service::Sync, MEMBERS_REQUEST, limit);
-        let members =
-            decode_member_list(&reply.await?).map_err(|malformed| StreamError::BadAnswer {
-                addr,
-                reason: malformed.to_string(),
-            })?;
+        let reply = session.call(Service::Sync, MEMBERS_REQUEST, limit).await?;
+        // The first sync follows.
+        session.keep();
+        let list = SeedList::decode(&reply).map_err(|malformed| StreamError::BadAnswer {
+            addr,
+            reason: malformed.to_string(),
+        })?;
         let is_behind_nat =
             checked.is_ok_and(|checked| !checked.at_advertised && !checked.at_source);
-        let mut advertised = members.iter().map(|member| member.identity);
+        let mut advertised = list.members.iter().map(|member| member.identity);
         let is_translated = advertised.any(|member| member.node == there && member.addr != addr);
         // A new address is confirmed on a stream, which would use the tunnel to the former one.
         let has_tunnel = self
@@ -206,6 +203,6 @@ impl MemberSearch {
             // The caller notices a stop with its next request.
             let _ = self.handle.add_member_address(there, addr).await;
         }
-        Ok(members)
+        Ok(list)
     }
 }

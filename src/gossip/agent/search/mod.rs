@@ -4,6 +4,7 @@ mod findings;
 mod known_members;
 mod lookup;
 mod members;
+mod round;
 mod seeds;
 
 pub use self::{

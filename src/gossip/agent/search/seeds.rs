@@ -18,7 +18,7 @@ use futures_util::{
 };
 use rand::seq::SliceRandom;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::watch,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -39,6 +39,7 @@ use super::{
     findings::{SeedAnswer, SeedFindings, missing_addresses},
     lookup_seed,
     members::{ANSWER_WITHIN, CONCURRENT_REQUESTS_MAX},
+    round::{ASKED_AT_ONCE, ROUND_MAX, RoundGoal, SearchRound},
 };
 use crate::address::HostPort;
 
@@ -49,13 +50,6 @@ const RETRIED_FOR: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Interval at which a round resolves a name again.
 const RESOLVE_EVERY: Duration = Duration::from_secs(1);
-/// Time limit of a round. A read fails after 8 s.
-const ROUND_MAX: Duration = Duration::from_millis(6_500);
-/// Number of addresses that are asked at once. A round doubles it at an interval, because most addresses may be stale.
-const ASKED_AT_ONCE: usize = 3;
-const DOUBLE_EVERY: Duration = Duration::from_millis(100);
-/// Limit of the concurrent requests of a round. Further ones wait.
-const CONCURRENT_MAX: usize = 256;
 /// Interval of the later requests, and the same while no other member is alive.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const ASK_ALONE_EVERY: Duration = Duration::from_secs(2);
@@ -138,12 +132,7 @@ impl SeedSearch {
 
     /// Asks all addresses of some seeds. Returns the silent ones, and the names without an answer of the name server.
     async fn round(&self, seeds: &[HostPort], goal: RoundGoal) -> Result<Vec<String>, Stopped> {
-        let round = SearchRound {
-            begun: Instant::now(),
-            goal,
-            addresses: Mutex::default(),
-            permits: Semaphore::new(CONCURRENT_MAX),
-        };
+        let round = SearchRound::new(goal);
         let mut seeds = Vec::from_iter(seeds);
         seeds.shuffle(&mut self.search.host.entropy());
         let silent = try_join_all(Vec::from_iter(
@@ -238,10 +227,15 @@ impl SeedSearch {
         sleep_until(turn).await;
         // A lost SYN is repeated sooner on a new connection. A slow member then has the rest of the round.
         let mut limit = ANSWER_WITHIN;
-        while !self.search.handle.has_live_member_at(address).await? {
+        loop {
+            match timeout_at(round.deadline(), self.wait_in_queue(round, address)).await {
+                Ok(Ok(true)) => {}
+                Ok(result) => return result.map(|_is_member| None),
+                Err(_elapsed) => return Ok(Some(address)),
+            }
             let request = async {
-                let _permit = round.permits.acquire().await;
-                self.ask(address, limit).await
+                let request = round.begin_request().await;
+                self.ask(address, limit, &|| request.mark_connected()).await
             };
             let asked = timeout_at(round.deadline(), request).await;
             let answer = asked.unwrap_or(Ok(SeedAnswer::Silent))?;
@@ -251,7 +245,23 @@ impl SeedSearch {
             limit = ROUND_MAX;
             sleep(RETRY_AFTER).await;
         }
-        Ok(None)
+    }
+
+    /// Waits until an address may be asked. Returns `false` if it belongs to a live member by then.
+    async fn wait_in_queue(
+        &self,
+        round: &SearchRound,
+        address: SocketAddr,
+    ) -> Result<bool, Stopped> {
+        let handle = &self.search.handle;
+        let mut first = round.until_first().await;
+        if handle.has_live_member_at(address).await? {
+            return Ok(false);
+        }
+        // Each of these nodes asks other addresses, so together they still find every member.
+        let is_slow = round.goal == RoundGoal::Entries && handle.has_start_burst().await?;
+        first.until_due(is_slow).await;
+        Ok(!handle.has_live_member_at(address).await?)
     }
 
     async fn is_retried(&self, round: &SearchRound, answer: SeedAnswer) -> Result<bool, Stopped> {
@@ -349,40 +359,42 @@ impl SeedSearch {
             }
             let requests = addresses
                 .into_iter()
-                .map(|address| self.ask(address, ANSWER_WITHIN));
+                .map(|address| self.ask(address, ANSWER_WITHIN, &|| ()));
             try_join_all(Vec::from_iter(requests)).await.map(drop)
         })
     }
 
-    fn ask(
-        &self,
+    fn ask<'a>(
+        &'a self,
         address: SocketAddr,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<SeedAnswer, Stopped>> {
+        on_connected: &'a (dyn Fn() + Sync),
+    ) -> BoxFuture<'a, Result<SeedAnswer, Stopped>> {
         Box::pin(async move {
             self.findings()
                 .answers
                 .entry(address)
                 .or_insert((SeedAnswer::Silent, Instant::now()));
-            let answer = match self.search.node_within(address, limit).await {
+            let session = self
+                .search
+                .dialer
+                .session_at(address, limit, on_connected)
+                .await;
+            let answer = match session.map(|session| (session.node(), session)) {
                 // A load balancer or NAT may lead to this node itself.
-                Ok(there) if there == self.search.dialer.tls().node() => {
-                    let reply = self
-                        .search
-                        .dialer
-                        .call_directly(there, address, Service::Sync, MEMBERS_REQUEST, limit)
-                        .await;
+                Ok((there, mut session)) if there == self.search.dialer.tls().node() => {
+                    let reply = session.call(Service::Sync, MEMBERS_REQUEST, limit).await;
                     if let Ok(Ok(members)) = reply.map(|reply| decode_member_list(&reply)) {
                         self.check_id_in(&members, true).await?;
                     }
                     SeedAnswer::Member
                 }
-                Ok(there) if self.search.handle.is_alive(there).await? => SeedAnswer::Member,
-                Ok(there) => match self.search.members_of(there, address, limit).await {
-                    Ok(members) => {
+                Ok((there, _)) if self.search.handle.is_alive(there).await? => SeedAnswer::Member,
+                Ok((there, session)) => match self.search.members_of(session, limit).await {
+                    Ok(list) => {
                         tracing::debug!(%address, "found a member, received its member list");
-                        self.check_id_in(&members, false).await?;
-                        self.search.handle.meet(there, members).await?;
+                        self.check_id_in(&list.members, false).await?;
+                        self.search.handle.meet(there, list).await?;
                         self.contacted.cancel();
                         SeedAnswer::Member
                     }
@@ -506,40 +518,5 @@ impl SeedSearch {
                 .map(|address| address.to_string()),
         );
         Ok(Vec::from_iter(missing))
-    }
-}
-
-/// What a round waits for.
-#[derive(Clone, Copy)]
-enum RoundGoal {
-    /// The entries of a synced member. A seed that refuses the connection may be about to start.
-    Entries,
-    /// Any answer of each address.
-    Answers,
-}
-
-/// The requests to all addresses of the seeds.
-struct SearchRound {
-    begun: Instant,
-    goal: RoundGoal,
-    addresses: Mutex<BTreeSet<SocketAddr>>,
-    permits: Semaphore,
-}
-
-impl SearchRound {
-    fn deadline(&self) -> Instant {
-        self.begun + ROUND_MAX
-    }
-
-    /// Returns when to ask an address; `None` if another name has it too.
-    fn turn_of(&self, address: SocketAddr) -> Option<Instant> {
-        let mut addresses = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let doublings = (addresses.len() / ASKED_AT_ONCE + 1).ilog2();
-        addresses
-            .insert(address)
-            .then(|| Instant::now() + DOUBLE_EVERY * doublings)
     }
 }

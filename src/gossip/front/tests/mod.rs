@@ -2,6 +2,7 @@
 //!
 //! The modules have the tests in virtual time.
 
+mod bursts;
 mod claims;
 mod entries;
 mod member_lists;

@@ -198,6 +198,16 @@ impl Membership {
         self.swim.contact(now, node);
     }
 
+    /// Sends a member the state of this node, because it needs that before gossip brings it.
+    pub(crate) fn introduce(&mut self, node: NodeId) {
+        self.swim.introduce(node);
+    }
+
+    /// Returns whether the sender of the last ack has seen the same live members.
+    pub(crate) fn is_agreed(&self) -> bool {
+        self.swim.is_agreed()
+    }
+
     /// Sets whether a member has as long to refute a suspicion as with the profile `wan`.
     pub(crate) fn set_distant(&mut self, node: NodeId, is_distant: bool) {
         self.swim.set_distant(node, is_distant);

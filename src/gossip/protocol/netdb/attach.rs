@@ -15,7 +15,7 @@ use crate::model::{Key, NetworkId, NodeId, Now, TableName, Value};
 
 /// Table of the cluster scope: the nodes that carry all listed networks. The key is the node id (8 bytes, big endian). The value is empty,
 /// or the id of the built-in network if the node carries no other one.
-pub(super) const LISTED_TABLE: &str = "weft-7c1e94b2.carries-listed";
+pub(crate) const LISTED_TABLE: &str = "weft-7c1e94b2.carries-listed";
 
 impl NetDb {
     /// States that this node calls [`Self::attach_listed`] for each network of the cluster log. Call it before any write.

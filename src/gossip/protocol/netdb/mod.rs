@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `logs` | the signed logs of all owners, and which of them are visible |
 //! | `gossip` | sends new log entries to other nodes: push, announcements or checks, send queues |
-//! | `sync` | finds and fetches lost log entries: digests, initial sync, anti-entropy |
+//! | `sync` | finds and fetches lost log entries: digests, initial sync, anti-entropy; the start of many nodes |
 //! | `barrier` | waits until every member has a write |
 //!
 //! [`NetDb`] routes between them: `attach.rs` and `write.rs` handle this node's own attachments and writes, `receive.rs` the messages of
@@ -73,6 +73,7 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use self::attach::LISTED_TABLE;
 #[doc(hidden)]
 pub use self::sync::{ReplicaLag, SyncFailure};
 use self::{
@@ -81,7 +82,7 @@ use self::{
     gossip::{Gossip, QueuedMessage},
     logs::{LogStore, PendingLogs, Replica, VisibleEntry},
     message::ProgressQuery,
-    sync::{AntiEntropy, DELAYS_PER_RESPONSE, Gaps, SyncContext},
+    sync::{AntiEntropy, DELAYS_PER_RESPONSE, Gaps, SyncContext, start_burst},
 };
 pub use self::{
     barrier::{BarrierId, BarrierResult},
@@ -400,6 +401,11 @@ impl NetDb {
     }
 
     pub(crate) fn handle_members_up_at(&mut self, now: Instant, returned: &[(NodeId, Boot)]) {
+        let owners = self.store.owners();
+        let starts = returned
+            .iter()
+            .filter(|(node, boot)| owners.is_new_boot(*node, *boot));
+        (self.sync.burst).record_starts(now, starts.count(), self.gossip.delay());
         self.store.handle_members_up(now, returned);
         self.query_returned_owners(now);
         // Only ring neighbours send it a digest: if all nodes did, n nodes starting together would cause n² digests.
@@ -408,6 +414,7 @@ impl NetDb {
         let owners = self.store.owners();
         let sample = owners.sample_of_listed();
         networks.retain(|network| !owners.is_listed(*network) || Some(*network) == sample);
+        networks.retain(|network| !self.sync.burst.covers(*network));
         let (sync, mut parts) = self.sync_parts();
         for &(node, _) in returned {
             parts.gossip.set_checking(node, false);
@@ -653,9 +660,38 @@ impl NetDb {
         self.sync.is_searching()
     }
 
-    /// Sends other nodes no logs of owners that are down.
-    pub(crate) fn pass_on_only_live_owners(&mut self) {
+    /// Sends other nodes no logs of owners that are down, and uses a tree while many nodes start. Releases before 0.6.0 lack that.
+    pub(crate) fn use_shared_secret(&mut self) {
         self.store.passes_on_only_live_owners = true;
+        self.sync.burst.enable();
+    }
+
+    /// Returns whether many nodes are starting. Their logs then arrive in rounds.
+    #[doc(hidden)]
+    pub fn has_start_burst(&self) -> bool {
+        self.sync.burst.is_active()
+    }
+
+    /// Returns whether a new node should leave its first writes to these rounds.
+    pub(crate) fn reports_start_burst(&self) -> bool {
+        self.sync.burst.is_reported()
+    }
+
+    /// Called when a seed reports that many nodes are starting.
+    pub(crate) fn begin_start_burst(&mut self, now: Instant) {
+        self.sync.burst.begin(now);
+    }
+
+    /// While many nodes are starting, returns the member to ask for its member list if this node lacks one, and when to check again.
+    pub(crate) fn member_list_source(&mut self) -> (Option<NodeId>, Duration) {
+        let parent = start_burst::parent(&mut self.store);
+        let parent = parent.filter(|_| self.store.owners().has_unknown());
+        (parent, start_burst::round_time(&mut self.sync_parts().1))
+    }
+
+    /// Returns a member that must know this node, because it collects the logs of starting nodes.
+    pub(crate) fn poll_introduction(&mut self) -> Option<NodeId> {
+        self.sync.burst.poll_root()
     }
 
     /// Drops all state of a member that has been gone for long.
@@ -744,6 +780,14 @@ impl NetDb {
     fn forward_new_entries(&mut self, now: Instant, is_fetched: bool) {
         while let Some(new) = self.store.poll_forward() {
             let network = new.log.network;
+            if new.log.owner == self.store.our_id() && self.sync.burst.withholds(now, network) {
+                self.sync.burst.announce_soon(now);
+                continue;
+            }
+            // The root of the tree has pulled it.
+            if self.sync.burst.covers(network) && self.sync.lag.was_announced(&new.log, new.seq) {
+                continue;
+            }
             let ring = self.store.ring(network);
             if new.from.is_some() && (is_fetched || self.gaps.contains(&new.log)) {
                 self.gossip.forward_repaired(now, ring, new);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{MEMBERS, Node, NodeStreamError};
+use super::{MEMBERS, MEMBERS_IN_BURST, Node, NodeStreamError};
 use crate::{
     membership::MemberUpdate,
     model::{Instant, Mutation, NodeId, Now, nearest_first},
@@ -32,6 +32,8 @@ pub(super) struct MemberListRequests {
     wanted: u64,
     /// The end of the time in which a lasting difference causes a request, and the number of such differences so far.
     merging: Option<(Instant, u64)>,
+    /// Whether the requests were postponed, because many nodes were starting.
+    is_postponed: bool,
 }
 
 impl MemberListRequests {
@@ -43,6 +45,7 @@ impl MemberListRequests {
             received: 0,
             wanted: LISTS_MIN,
             merging: None,
+            is_postponed: false,
         }
     }
 
@@ -64,6 +67,9 @@ impl MemberListRequests {
     }
 
     fn request_soon(&mut self, now: Instant) {
+        if self.is_postponed {
+            return;
+        }
         let soon = now + LIST_INTERVAL;
         self.next = Some(self.next.map_or(soon, |next| next.min(soon)));
     }
@@ -83,7 +89,9 @@ impl Node {
         let new = self.membership.alive().count().saturating_sub(before);
         self.member_lists.received += 1;
         let again = self.member_lists.received < self.member_lists.wanted || new > 0;
-        self.member_lists.next = again.then_some(now + LIST_INTERVAL);
+        if !self.member_lists.is_postponed {
+            self.member_lists.next = again.then_some(now + LIST_INTERVAL);
+        }
     }
 
     /// Handles the answer to a stream ping.
@@ -125,6 +133,17 @@ impl Node {
             self.member_lists.next = None;
             return;
         }
+        if self.netdb.has_start_burst() {
+            let (source, again_after) = self.netdb.member_list_source();
+            self.calls.extend(source.map(|to| list_request(to, now)));
+            self.member_lists.is_postponed = true;
+            self.member_lists.next = Some(now + again_after);
+            return;
+        }
+        if std::mem::take(&mut self.member_lists.is_postponed) && self.membership.is_agreed() {
+            self.member_lists.next = None;
+            return;
+        }
         let ours = self.membership.as_member().identity.node;
         let alive = nearest_first(ours, self.membership.alive(), |node| *node);
         let MemberListRequests { sent, received, .. } = self.member_lists;
@@ -132,10 +151,7 @@ impl Node {
             (sent.saturating_sub(received) + received % LISTS_MIN) % alive.len().max(1) as u64;
         if let Some(&to) = usize::try_from(pick).ok().and_then(|pick| alive.get(pick)) {
             self.member_lists.sent += 1;
-            self.calls.push_back(StreamCall {
-                id: CallId::external(to, now),
-                request: vec![MEMBERS],
-            });
+            self.calls.push_back(list_request(to, now));
         }
         self.member_lists.next = Some(now + LIST_TIMEOUT);
     }
@@ -164,12 +180,38 @@ impl Node {
     }
 }
 
+fn list_request(to: NodeId, now: Instant) -> StreamCall {
+    StreamCall {
+        id: CallId::external(to, now),
+        request: vec![MEMBERS],
+    }
+}
+
+/// The reply of a seed to [`super::MEMBERS_REQUEST`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SeedList {
+    /// The members that it knows, and itself.
+    pub members: Vec<MemberUpdate>,
+    pub(super) has_start_burst: bool,
+}
+
+impl SeedList {
+    /// Decodes it.
+    pub fn decode(reply: &[u8]) -> Result<Self, NodeStreamError> {
+        match reply.split_first() {
+            Some((&kind @ (MEMBERS | MEMBERS_IN_BURST), list)) => Ok(Self {
+                members: codec::decode(list)?,
+                has_start_burst: kind == MEMBERS_IN_BURST,
+            }),
+            Some(_) | None => Err(NodeStreamError::Unknown),
+        }
+    }
+}
+
 /// Decodes the reply to [`super::MEMBERS_REQUEST`].
 pub fn decode_member_list(reply: &[u8]) -> Result<Vec<MemberUpdate>, NodeStreamError> {
-    match reply.split_first() {
-        Some((&MEMBERS, list)) => Ok(codec::decode(list)?),
-        Some(_) | None => Err(NodeStreamError::Unknown),
-    }
+    Ok(SeedList::decode(reply)?.members)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 mod backlog;
 mod clock_offsets;
 mod completeness;
+mod compression;
 mod io;
 mod member_list;
 mod paths;
@@ -28,6 +29,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 pub use clock_offsets::ClockComparison;
 pub use io::{DatagramError, NodeConfig, NodeEvent, NodeStats, NodeStreamError, Transmit};
+#[doc(hidden)]
+pub use member_list::SeedList;
 pub use member_list::decode_member_list;
 #[doc(hidden)]
 pub use paths::PortTransmit;
@@ -72,6 +75,9 @@ const MEMBERS: u8 = 1;
 const PING: u8 = 2;
 const DATAGRAMS: u8 = 3;
 const LAST_DATAGRAM: u8 = 4;
+/// Replaces [`MEMBERS`] in a reply while many nodes start. Only clusters with a shared secret use it.
+const MEMBERS_IN_BURST: u8 = 5;
+const COMPRESSED_SYNC: u8 = 6;
 /// Stream request for the member list. A joining node sends it when it only knows an address.
 pub const MEMBERS_REQUEST: &[u8] = &[MEMBERS];
 
@@ -102,6 +108,8 @@ pub struct Node {
     custom_records: VecDeque<(NodeId, RecordKind, Vec<u8>)>,
     member_lists: MemberListRequests,
     oversized_records: u64,
+    /// See [`Self::carry_only_built_in`].
+    is_light: bool,
     stats: NodeStats,
     sent: SentBytes,
 }
@@ -153,6 +161,7 @@ impl Node {
             custom_records: VecDeque::new(),
             member_lists: MemberListRequests::new(now.instant),
             oversized_records: 0,
+            is_light: false,
             stats: NodeStats::default(),
             sent: SentBytes::default(),
         }
@@ -266,16 +275,24 @@ impl Node {
         from: NodeId,
         request: &[u8],
     ) -> Result<Vec<u8>, NodeStreamError> {
+        let request = compression::unpack(request).inspect_err(|_| {
+            self.netdb
+                .count_rejected_from(from, RejectReason::Malformed);
+        })?;
         let reply = match request.split_first() {
             Some((&SYNC, request)) => {
                 let reply = self
                     .netdb
                     .handle_stream(from, request)
                     .map_err(NodeStreamError::Sync)?;
-                Ok(with_type(SYNC, &reply))
+                Ok(self.pack_sync_response(&reply))
             }
             Some((&MEMBERS, [])) => Ok(with_type(
-                MEMBERS,
+                if self.netdb.reports_start_burst() {
+                    MEMBERS_IN_BURST
+                } else {
+                    MEMBERS
+                },
                 &codec::encode(&self.membership.list_for(from)),
             )),
             Some((&PING, [])) => Ok(with_type(
@@ -304,12 +321,14 @@ impl Node {
         if call.is_datagrams() {
             return self.handle_datagrams_reply(now.instant, call.to, reply);
         }
+        // An empty reply has no type, and is rejected below.
+        let reply = compression::unpack(reply).unwrap_or_default();
         let taken = match (call.started_at(), reply.split_first()) {
             (None, Some((&SYNC, reply))) => self
                 .netdb
                 .handle_stream_reply(now, call, reply)
                 .map_err(NodeStreamError::Sync),
-            (Some(asked), Some((&MEMBERS, list))) => codec::decode(list)
+            (Some(asked), Some((&MEMBERS | &MEMBERS_IN_BURST, list))) => codec::decode(list)
                 .map(|members| self.apply_member_list(now.instant, asked, members))
                 .map_err(NodeStreamError::Members),
             (Some(asked), Some((&PING, member))) => {
@@ -417,7 +436,7 @@ impl Node {
         let call = self.calls.pop_front();
         let call = call.or_else(|| self.poll_streamed_datagrams()).or_else(|| {
             let StreamCall { id, request } = self.netdb.poll_stream()?;
-            let request = with_type(SYNC, &request);
+            let request = self.pack_sync_request(&request);
             Some(StreamCall { id, request })
         });
         call.inspect(|call| self.sent.add_stream_message(&call.request))
@@ -481,6 +500,9 @@ impl Node {
         self.netdb.handle_members_up_at(now.instant, &up);
         self.follow_merge(now, up.len());
         self.forget_departed(now);
+        if let Some(root) = self.netdb.poll_introduction() {
+            self.membership.introduce(root);
+        }
         while let Some(to) = self.membership.poll_stream_ping() {
             self.calls.push_back(StreamCall {
                 id: CallId::external(to, now.instant),
@@ -590,9 +612,10 @@ impl Node {
         self.netdb.carry_listed_networks();
     }
 
-    /// As [`Self::carry_listed_networks`], but only for the built-in network.
+    /// As [`Self::carry_listed_networks`], but only for the built-in network. Of the cluster scope, such a node watches only members.
     #[doc(hidden)]
     pub fn carry_only_built_in(&mut self) {
+        self.is_light = true;
         self.netdb.carry_only_built_in();
     }
 

@@ -1,9 +1,8 @@
 //! A node of a cluster with a shared secret. No leader admits or removes its members: the program finds them at the addresses of its
 //! seeds, and the node forgets those that stay away.
 
-use super::Node;
+use super::{Node, SeedList};
 use crate::{
-    membership::MemberUpdate,
     model::{NodeId, Now},
     paths::PathInput,
     wire::{
@@ -23,7 +22,7 @@ impl Node {
         self.opener.set_founding(founding.clone());
         self.versions.set_oldest(OLDEST_WITH_SECRET);
         self.membership.use_shared_secret();
-        self.netdb.pass_on_only_live_owners();
+        self.netdb.use_shared_secret();
     }
 
     /// Returns the founding id of the last datagram, if it differs from that of this node.
@@ -55,8 +54,11 @@ impl Node {
 
     /// Applies the member list of the node at a seed address, and fetches its entries.
     #[doc(hidden)]
-    pub fn meet(&mut self, now: Now, seed: NodeId, members: Vec<MemberUpdate>) {
-        self.membership.merge(now.instant, seed, members);
+    pub fn meet(&mut self, now: Now, seed: NodeId, list: SeedList) {
+        self.membership.merge(now.instant, seed, list.members);
+        if list.has_start_burst {
+            self.netdb.begin_start_burst(now.instant);
+        }
         self.member_lists
             .begin_merge(now.instant, self.membership.stats().repairs);
         self.process_outputs(now);

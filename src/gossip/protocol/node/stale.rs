@@ -8,7 +8,9 @@ use std::{
 use super::{Node, NodeEvent};
 use crate::{
     model::{EndpointId, NetworkId, NodeId, Now, TableName},
+    netdb::{ATTACH_TABLE, EntryChange, LISTED_TABLE, READY_TABLE},
     stale::{EarlierEntry, Echo, EchoReply, StaleEntries},
+    tables::CAPABILITIES,
     watch::{EntryScope, WatchFilter},
 };
 
@@ -75,12 +77,28 @@ impl Node {
             self.delays.record(now.wall, &change);
             let is_stale = self.stale.handle_change(now.instant, &change);
             self.record_stale_changes();
+            if self.is_unwatched(&change) {
+                continue;
+            }
             let only = is_stale.then_some(EntryScope::Visible);
             self.history.record_for(only, change);
         }
         if self.history.revision() != before {
             self.emit(NodeEvent::Changed);
         }
+    }
+
+    /// Returns whether no watch can ask for a change. Each member has such entries, and the history would be a quarter of the memory.
+    fn is_unwatched(&self, change: &EntryChange) -> bool {
+        let unwatched = [
+            ATTACH_TABLE,
+            LISTED_TABLE,
+            READY_TABLE,
+            CAPABILITIES.as_str(),
+        ];
+        self.is_light
+            && change.network == NetworkId::CLUSTER
+            && unwatched.contains(&change.table.as_str())
     }
 
     fn record_stale_changes(&mut self) {

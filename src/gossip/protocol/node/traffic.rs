@@ -1,6 +1,6 @@
 //! Counts the bytes that a node sends, by their purpose.
 
-use super::{MEMBERS, PING, SYNC};
+use super::{COMPRESSED_SYNC, MEMBERS, MEMBERS_IN_BURST, PING, SYNC};
 use crate::wire::record::RecordKind;
 
 #[derive(Clone, Copy)]
@@ -47,8 +47,8 @@ impl SentBytes {
     /// Counts a request or a response. The records in streamed datagrams have been counted already.
     pub(super) fn add_stream_message(&mut self, message: &[u8]) {
         let kind = match message.first() {
-            Some(&SYNC) => TrafficKind::Sync,
-            Some(&MEMBERS) => TrafficKind::MemberList,
+            Some(&SYNC | &COMPRESSED_SYNC) => TrafficKind::Sync,
+            Some(&MEMBERS | &MEMBERS_IN_BURST) => TrafficKind::MemberList,
             Some(&PING) => TrafficKind::Swim,
             Some(_) | None => return,
         };

@@ -12,6 +12,9 @@ pub type Hash = [u8; 16];
 /// An ECDSA signature with P-256 and SHA-256, r then s (FIPS 186-5): 64 bytes, verified in about 40 µs.
 pub type Signature = [u8; 64];
 
+/// The signature of [`EmptySigner`]. It is not transmitted.
+pub(crate) const EMPTY_SIGNATURE: Signature = [0; 64];
+
 /// The public key of a node: an uncompressed point of P-256 (SEC 1, 2.3.3).
 pub type PublicKey = Arc<[u8]>;
 
@@ -64,37 +67,37 @@ impl Signer for Unsigned {
     }
 }
 
-/// The signer of a cluster with a shared secret. Each member could sign as any other one there, so it makes only checksums.
+/// The signer of a cluster with a shared secret. Each member could sign as any other one there, so its signatures are empty.
 ///
 /// It signs only for its own node and for the cluster. Otherwise a node would vouch for a log of another owner of which it has
 /// only a part.
 #[derive(Clone, Copy, Debug)]
 #[doc(hidden)]
-pub struct ChecksumSigner(NodeId);
+pub struct EmptySigner(NodeId);
 
-impl ChecksumSigner {
+impl EmptySigner {
     pub fn new(node: NodeId) -> Self {
         Self(node)
     }
 }
 
-impl Signer for ChecksumSigner {
+impl Signer for EmptySigner {
     fn identity(&self) -> Option<Arc<[u8]>> {
         None
     }
 
-    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
-        Unsigned
-            .sign(signer, message)
-            .filter(|_| [self.0, NodeId::CLUSTER].contains(&signer))
+    fn sign(&self, signer: NodeId, _: &[u8]) -> Option<Signature> {
+        [self.0, NodeId::CLUSTER]
+            .contains(&signer)
+            .then_some(EMPTY_SIGNATURE)
     }
 
     fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
         Unsigned.key_of(node, identity)
     }
 
-    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool {
-        Unsigned.has_signed(by, message, signature)
+    fn has_signed(&self, _: (NodeId, &PublicKey), _: &[u8], signature: &Signature) -> bool {
+        *signature == EMPTY_SIGNATURE
     }
 }
 
@@ -103,15 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksum_signer_signs_only_for_its_own_node_and_the_cluster() {
-        let own = ChecksumSigner::new(NodeId(1));
-        let other = ChecksumSigner::new(NodeId(2));
+    fn empty_signer_signs_only_for_its_own_node_and_the_cluster() {
+        let own = EmptySigner::new(NodeId(1));
+        let other = EmptySigner::new(NodeId(2));
         let by = (NodeId(1), &other.key_of(NodeId(1), None).unwrap());
 
         let signature = own.sign(NodeId(1), b"head").unwrap();
 
         assert!(other.has_signed(by, b"head", &signature));
-        assert!(!other.has_signed(by, b"another head", &signature));
         assert_eq!(own.sign(NodeId(2), b"head"), None);
         assert!(own.sign(NodeId::CLUSTER, b"head").is_some());
     }

@@ -47,11 +47,20 @@ pub(super) struct UpdateContext<'a> {
 impl Swim {
     /// Applies updates that were checked before. With `from` set they are forwarded; updates from a list are already known
     /// elsewhere.
-    pub(super) fn apply(&mut self, now: Instant, from: Option<NodeId>, updates: Vec<MemberUpdate>) {
+    pub(super) fn apply(
+        &mut self,
+        now: Instant,
+        from: Option<NodeId>,
+        mut updates: Vec<MemberUpdate>,
+    ) {
         if updates.iter().all(|update| self.table.agrees_with(update)) {
             // Without new information, skip the comparison with foca's members, which walks through all of them.
             return self.schedule_retry(now);
         }
+        // foca searches all its members for each update.
+        updates.retain(|update| {
+            update.state != MemberStatus::Alive || !self.table.agrees_with(update)
+        });
         let mut about: Vec<NodeId> = updates.iter().map(|update| update.identity.node).collect();
         about.sort_unstable();
         let has_left = |update: &MemberUpdate| update.state == MemberStatus::Left;

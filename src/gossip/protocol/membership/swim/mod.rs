@@ -27,7 +27,7 @@ use super::{
     identity::OwnState,
     local_pause::PauseDetector,
     neighbours::RingNeighbours,
-    outbox::Outbox,
+    outbox::{Outbox, members_record},
     overload::{SlowMembers, Slowdown},
     packet::Packet,
     probe::CurrentProbe,
@@ -329,6 +329,17 @@ impl Swim {
             self.announce_to(now, member.identity);
             self.send_own_state(now, Some(node));
         }
+    }
+
+    pub(super) fn introduce(&mut self, node: NodeId) {
+        if let Some(member) = self.table.member(node) {
+            let record = members_record(member.identity, &[self.own.to_update()]);
+            self.outbox.send_once(record);
+        }
+    }
+
+    pub(super) fn is_agreed(&self) -> bool {
+        self.is_agreed
     }
 
     pub(super) fn poll_indirect_pinger(&mut self) -> Option<NodeId> {

@@ -4,13 +4,13 @@
 //! entry `s` exists, a later log entry of the same key exists, or `s` was a delete and `s ≤ floor`. No log entry is
 //! above `through`, and neither is the floor.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use super::{
     LogId,
     hash_tree::{TreePosition, name_hash},
     merkle::PageHashes,
-    signing::SignedHead,
+    signing::{SignedHead, StoredHead},
     small_map::SmallMap,
     sorted_keys::KeySlot,
 };
@@ -31,7 +31,7 @@ pub(crate) struct Log {
     pub(crate) tombstones: BTreeSet<u64>,
     pub(crate) pages: PageHashes,
     /// The last signed head that this node has verified or signed.
-    pub(crate) signed_head: Option<Arc<SignedHead>>,
+    pub(crate) signed_head: Option<StoredHead>,
     /// The hash that is included in the sums of the hash tree, and whether it must be recomputed.
     pub(crate) summed: u64,
     pub(crate) is_touched: bool,
@@ -66,8 +66,8 @@ impl Log {
     }
 
     /// Returns the signed head if it matches the current state.
-    pub(crate) fn current_signed_head(&self) -> Option<&SignedHead> {
-        let signed_head = self.signed_head.as_deref()?;
+    pub(crate) fn current_signed_head(&self) -> Option<SignedHead> {
+        let signed_head = self.signed_head.as_ref()?.get();
         let is_current =
             (signed_head.head.through, signed_head.head.floor) == (self.through, self.floor);
         is_current.then_some(signed_head)

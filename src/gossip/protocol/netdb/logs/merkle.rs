@@ -10,7 +10,7 @@ use super::{
     LogId,
     log::Log,
     replica::Replica,
-    signing::{HashedEntry, LogHead, SignedHead},
+    signing::{HashedEntry, LogHead, SignedHead, StoredHead},
     small_map::SmallMap,
 };
 use crate::wire::signature::{Hash, hash};
@@ -114,7 +114,9 @@ impl Replica {
     }
 
     pub(crate) fn set_signed_head(&mut self, id: &LogId, signed_head: SignedHead) {
-        self.with_log(id, |log| log.signed_head = Some(signed_head.into()));
+        self.with_log(id, |log| {
+            log.signed_head = Some(StoredHead::new(signed_head));
+        });
     }
 
     /// Returns the log entries that an update adds and removes.

@@ -451,7 +451,7 @@ impl LogStore {
     pub(crate) fn signed_head(&mut self, id: &LogId) -> Option<SignedHead> {
         let replica = self.replicas.get_mut(&id.network)?;
         if let Some(signed_head) = replica.log(id)?.current_signed_head() {
-            return Some(*signed_head);
+            return Some(signed_head);
         }
         if (self.held.is_some() && id.owner == self.me)
             || (id.owner == NodeId::CLUSTER && !self.signs_cluster_log)

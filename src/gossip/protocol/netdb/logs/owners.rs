@@ -282,6 +282,16 @@ impl Owners {
         })
     }
 
+    /// Returns whether this node has not seen this boot of a node alive.
+    pub(crate) fn is_new_boot(&self, node: NodeId, boot: Boot) -> bool {
+        self.owners.get(&node).is_none_or(|owner| owner.boot < boot)
+    }
+
+    /// Returns whether this node has a log whose owner is unknown to membership.
+    pub(crate) fn has_unknown(&self) -> bool {
+        !self.unknown.is_empty()
+    }
+
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         self.owners
             .get(&node)

@@ -106,6 +106,10 @@ impl Replica {
         self.index.values().filter_map(|&at| self.logs.get(at))
     }
 
+    pub(crate) fn log_count(&self) -> usize {
+        self.index.len()
+    }
+
     /// Returns the logs of one owner.
     pub(crate) fn logs_of(&self, owner: NodeId) -> impl Iterator<Item = LogId> {
         let bound = |generation, epoch| LogId {

@@ -8,6 +8,9 @@ use crate::{
     model::{self, NetworkId, NodeId, place},
 };
 
+/// The ring has 32 sections, so a parent in [`Ring::path_to_root`] has about as many children among 1,000 nodes.
+const SECTION_BITS: u32 = 5;
+
 /// The nodes of one network in ring order.
 #[derive(Clone, Debug)]
 pub(crate) struct Ring {
@@ -130,6 +133,18 @@ impl Ring {
         self.at_distance(1).next()
     }
 
+    /// Returns the ancestors of this node in a tree that changes little when nodes join: the first node of its section of the ring, and
+    /// the first node of the whole ring. They may be the same.
+    pub(crate) fn path_to_root(&self) -> impl Iterator<Item = NodeId> {
+        let (ours, _) = place(self.network, self.me);
+        let section = ours & !(u64::MAX >> SECTION_BITS);
+        let firsts = [section, 0].into_iter().filter_map(|start| {
+            let at = self.nodes.partition_point(|(hash, _)| *hash < start);
+            self.nodes.get(at).map(|(_, node)| *node)
+        });
+        firsts.filter(|node| *node != self.me)
+    }
+
     /// Returns the node at a position of the ring.
     pub(crate) fn get(&self, place: usize) -> NodeId {
         self.nodes[place].1
@@ -142,6 +157,29 @@ mod tests {
 
     fn ring(me: u64, nodes: u64) -> Ring {
         Ring::new(NetworkId(1), NodeId(me), (1..=nodes).map(NodeId))
+    }
+
+    #[test]
+    fn tree_has_one_root_two_levels_and_few_children() {
+        let whole = ring(1, 1_000);
+        let root = whole.get(0);
+        let mut children = std::collections::BTreeMap::<NodeId, usize>::new();
+
+        for node in (1..=1_000).map(NodeId) {
+            let path = Vec::from_iter(whole.viewed_by(node).path_to_root());
+
+            assert_eq!(path.last(), (node != root).then_some(&root));
+            if let Some(parent) = path.first() {
+                *children.entry(*parent).or_default() += 1;
+                assert!(
+                    whole
+                        .viewed_by(*parent)
+                        .path_to_root()
+                        .all(|above| above == root)
+                );
+            }
+        }
+        assert!(children.values().all(|count| *count < 80), "{children:?}");
     }
 
     #[test]

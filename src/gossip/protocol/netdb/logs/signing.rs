@@ -6,7 +6,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bincode::{Decode, Encode};
+use bincode::{
+    Decode, Encode,
+    de::Decoder,
+    enc::Encoder,
+    error::{DecodeError, EncodeError},
+};
 
 use super::{
     super::message::{SEQ_MAX, decode_entries},
@@ -18,7 +23,7 @@ use crate::{
     model::{NetworkId, NodeId},
     wire::{
         codec,
-        signature::{Hash, PublicKey, Signature, Signer, hash},
+        signature::{EMPTY_SIGNATURE, Hash, PublicKey, Signature, Signer, hash},
     },
 };
 
@@ -30,10 +35,71 @@ pub(crate) const ENTRY_LEN: usize = 64;
 pub(crate) const IDENTITY_TABLE: &str = "identity";
 
 /// The head of a log with the signature of its owner.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+///
+/// A head begins with the number of a log entry. A 0 before it stands for an empty signature, which releases before 0.6.0 do not have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SignedHead {
     pub(crate) head: LogHead,
     pub(crate) signature: Signature,
+}
+
+impl Encode for SignedHead {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        if self.signature == EMPTY_SIGNATURE || self.head.through == 0 {
+            (0_u64, self.head).encode(encoder)
+        } else {
+            (self.head, self.signature).encode(encoder)
+        }
+    }
+}
+
+impl<C> Decode<C> for SignedHead {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let through = u64::decode(decoder)?;
+        if through == 0 {
+            return Ok(Self {
+                head: LogHead::decode(decoder)?,
+                signature: EMPTY_SIGNATURE,
+            });
+        }
+        let (floor, entries, root, signature) = Decode::decode(decoder)?;
+        let head = LogHead {
+            through,
+            floor,
+            entries,
+            root,
+        };
+        Ok(Self { head, signature })
+    }
+}
+
+bincode::impl_borrow_decode!(SignedHead);
+
+/// A [`SignedHead`] in a stored log. Without its empty signature, it needs half the memory.
+#[derive(Clone, Debug)]
+pub(crate) enum StoredHead {
+    Signed(Arc<SignedHead>),
+    Unsigned(Arc<LogHead>),
+}
+
+impl StoredHead {
+    pub(crate) fn new(signed: SignedHead) -> Self {
+        if signed.signature == EMPTY_SIGNATURE {
+            Self::Unsigned(Arc::new(signed.head))
+        } else {
+            Self::Signed(Arc::new(signed))
+        }
+    }
+
+    pub(crate) fn get(&self) -> SignedHead {
+        match self {
+            Self::Signed(signed) => **signed,
+            Self::Unsigned(head) => SignedHead {
+                head: **head,
+                signature: EMPTY_SIGNATURE,
+            },
+        }
+    }
 }
 
 /// The state of a log that its owner signs.
@@ -190,7 +256,9 @@ impl Verifier {
             return Some(key.clone());
         }
         let key = self.signer.key_of(owner, identity)?;
-        self.keys.insert(owner, (key.clone(), digest));
+        if !key.is_empty() {
+            self.keys.insert(owner, (key.clone(), digest));
+        }
         Some(key)
     }
 }

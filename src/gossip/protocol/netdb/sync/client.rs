@@ -13,7 +13,7 @@ use super::{
     super::{
         BODY_MAX,
         gossip::{Gossip, QueuedMessage},
-        logs::{BucketSet, Log, LogStore, LogUpdateSource},
+        logs::{BucketSet, Log, LogStore, LogUpdateSource, Replica},
         message::{
             Fetch, LogSummary, ProgressQuery, SyncQuery, SyncRequest, SyncResponse, SyncResult,
         },
@@ -34,6 +34,8 @@ const FETCH_LOGS: usize = 1024;
 const FEW_LOGS: usize = 64;
 /// Number of logs in differing buckets above which the parts of these buckets are compared.
 const MANY_LOGS: usize = 256;
+/// The same for each of these buckets. Its sums are as long as the summaries of this many logs.
+const MANY_LOGS_PER_BUCKET: usize = 32;
 /// How long a part is requested from one member only.
 const EXCLUSIVE_FOR: Duration = Duration::from_millis(500);
 /// An overloaded node waits this long for a response before it asks a second member for the same network.
@@ -369,7 +371,8 @@ impl AntiEntropy {
         let range = (with, NetworkId(0))..=(with, NetworkId(u32::MAX));
         let scheduled = self.client.scheduled.range(range);
         let mut steps = scheduled.filter_map(|(&(_, network), step)| {
-            if parts.gossip.is_overloaded() && self.client.is_asking(now, network) {
+            let is_single = parts.gossip.is_overloaded() || self.burst.covers(network);
+            if is_single && self.client.is_asking(now, network) {
                 return None;
             }
             let step = current_step(parts.store, network, step);
@@ -483,8 +486,9 @@ impl AntiEntropy {
             }
             (SyncStep::Compare, SyncResult::Differs(scope)) => {
                 let replica = parts.store.replica(call.network);
+                let least = MANY_LOGS.max(MANY_LOGS_PER_BUCKET * scope.buckets().count());
                 let many = replica
-                    .is_some_and(|replica| replica.logs_in(&scope, None).nth(MANY_LOGS).is_some());
+                    .is_some_and(|replica| replica.logs_in(&scope, None).nth(least).is_some());
                 let next = if many {
                     SyncStep::CompareParts(scope)
                 } else {
@@ -560,15 +564,20 @@ impl AntiEntropy {
         page: RequestedPage<'_>,
     ) -> Result<PageResult, RejectReason> {
         let network = page.network;
-        let is_synced = self.is_synced(network);
+        let passes_on = self.is_synced(network) && !self.burst.covers(network);
         let bytes = page.deltas.logs.iter().map(|delta| delta.entries.len());
         let is_little = bytes.sum::<usize>() <= BODY_MAX;
         let source = LogUpdateSource {
             from,
-            is_forwarded: is_synced && (is_little || parts.gossip.is_lossy()),
+            is_forwarded: passes_on && (is_little || parts.gossip.is_lossy()),
         };
+        let logs = |store: &LogStore| store.replica(network).map(Replica::log_count);
+        let before = logs(parts.store);
         let taken = self.client.apply_page(parts, now, source, page)?;
-        if is_synced && !source.is_forwarded && taken.is_new_data {
+        if logs(parts.store) > before {
+            self.burst.extend();
+        }
+        if passes_on && !source.is_forwarded && taken.is_new_data {
             self.announce_change(parts, network, from);
         }
         Ok(taken)

@@ -201,6 +201,9 @@ impl AntiEntropy {
                 }
             } else if equal {
                 self.mark_range_synced(now, network, &BucketSet::whole(), root.synced);
+            } else if self.burst.covers(network) {
+                differs = true;
+                self.handle_burst_difference(parts.store, from, network);
             } else if !is_paused {
                 differs = true;
                 if parts.store.ring(network).is_large() {
@@ -271,6 +274,7 @@ impl AntiEntropy {
         for network in self.differences.due(now) {
             self.record_root(parts.store, now, network);
             if let Some(peer) = self.differences.take(now, network)
+                && !self.burst.covers(network)
                 && (parts.gossip.is_lossy() || !self.client.is_asking(now, network))
             {
                 self.schedule_sync(parts.store, peer, network);

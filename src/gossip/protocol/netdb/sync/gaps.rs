@@ -93,7 +93,8 @@ impl Gaps {
             let is_little = not_received <= FEW_ENTRIES as u64;
             // A node that has just started may not know this one yet.
             let is_new_node = log.network == NetworkId::CLUSTER && store.position(&log).0 == 0;
-            if is_little && !missing.is_empty() && !is_new_node && sync.is_synced(log.network) {
+            let is_expected = is_new_node || sync.burst.covers(log.network);
+            if is_little && !missing.is_empty() && !is_expected && sync.is_synced(log.network) {
                 gossip.record_loss();
             }
             let is_hasty = is_little && gossip.is_lossy();
@@ -120,7 +121,10 @@ impl Gaps {
             gap.at = now + again + DELAYS_PER_RESPONSE * gossip.delay();
             if gap.pulls > pulls_max {
                 self.logs.remove(&log);
-                sync.schedule_sync(store, asked[0], log.network);
+                // While many nodes start, the next round brings the entries, or their announcement.
+                if !sync.burst.covers(log.network) {
+                    sync.schedule_sync(store, asked[0], log.network);
+                }
             } else {
                 for from in asked {
                     let pull = QueuedMessage::Pull(log, missing.clone());

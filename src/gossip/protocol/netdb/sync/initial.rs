@@ -196,7 +196,8 @@ impl AntiEntropy {
         } else {
             (ROUNDS_PER_STEP, 1, HEDGE_TO)
         };
-        let is_paused = self.is_sync_paused(parts.gossip, now, network);
+        let is_paused =
+            self.is_sync_paused(parts.gossip, now, network) || self.burst.covers(network);
         let Some(joining) = self.initial.get_mut(&network) else {
             return;
         };

@@ -2,7 +2,8 @@
 //!
 //! Members compare the root hashes of shared networks in digests (`digest.rs`). Lasting differences (`differences.rs`)
 //! are fetched on streams (`client.rs`, `server.rs`). After an attachment the complete network is fetched (`initial.rs`). Small gaps in a log
-//! are pulled by datagram (`gaps.rs`). If all this fails, `lag.rs` notices it.
+//! are pulled by datagram (`gaps.rs`). If all this fails, `lag.rs` notices it. While many nodes start, `start_burst.rs` decides
+//! which nodes sync with each other.
 
 mod client;
 mod differences;
@@ -12,6 +13,7 @@ mod initial;
 mod lag;
 mod pages;
 mod server;
+pub(super) mod start_burst;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,7 +25,7 @@ use std::{
 pub(super) use self::client::SyncStep;
 use self::{
     client::SyncClient, differences::Differences, digest::DigestRounds, initial::InitialSync,
-    lag::LagDetector,
+    lag::LagDetector, start_burst::StartBurst,
 };
 pub use self::{
     client::{CallId, STREAM_RETRIED_AFTER, StreamCall},
@@ -70,6 +72,7 @@ pub(crate) struct AntiEntropy {
     client: SyncClient,
     differences: Differences,
     pub(super) lag: LagDetector,
+    pub(super) burst: StartBurst,
     rounds: DigestRounds,
     next_digest: Instant,
 }
@@ -85,6 +88,7 @@ impl AntiEntropy {
             client: SyncClient::default(),
             differences: Differences::default(),
             lag: LagDetector::default(),
+            burst: StartBurst::default(),
             rounds: DigestRounds::default(),
             next_digest: now + config.digest_every,
             config,
@@ -151,6 +155,7 @@ impl AntiEntropy {
         [
             Some(self.next_digest),
             self.hedge_at(),
+            self.burst.poll_timeout(),
             self.differences.poll_timeout(),
             self.client.poll_timeout(),
         ]
@@ -167,5 +172,6 @@ impl AntiEntropy {
             self.run_digest_round(parts, now, None);
         }
         self.hedge(parts, now.instant);
+        self.run_burst_round(parts, now.instant);
     }
 }

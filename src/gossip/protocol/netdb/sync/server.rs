@@ -150,7 +150,7 @@ fn missing_entries(
     config: &NetDbConfig,
     replica: &Replica,
     log: &Log,
-    signed_head: &SignedHead,
+    signed_head: SignedHead,
     theirs: Option<&LogSummary>,
     room: &mut usize,
 ) -> LogDelta {
@@ -173,7 +173,7 @@ fn missing_entries(
     let sends_snapshot = is_below && !config.mutated.has(Mutation::SkipSnapshot);
     let covers = is_complete || config.mutated.has(Mutation::CompleteTruncatedLog);
     let whole = covers.then(|| LogCompletion {
-        signed_head: *signed_head,
+        signed_head,
         kept: sends_snapshot.then(|| log.existing_up_to(log.floor)),
     });
     *room = room.saturating_sub(entries.len() + DELTA_HEAD);

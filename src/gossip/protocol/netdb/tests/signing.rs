@@ -6,10 +6,13 @@ use super::net::{APP, TestNetwork};
 use crate::{
     model::{NetworkId, NodeId},
     netdb::{
-        logs::{IDENTITY_TABLE, LogUpdate},
+        logs::{IDENTITY_TABLE, LogHead, LogUpdate, SignedHead},
         write::CLUSTER_LOG,
     },
-    wire::signature::{ChecksumSigner, PublicKey, Signature, Signer, hash},
+    wire::{
+        codec,
+        signature::{EMPTY_SIGNATURE, EmptySigner, PublicKey, Signature, Signer, hash},
+    },
 };
 
 /// Signs for one node, and accepts the published identities of others.
@@ -165,8 +168,8 @@ fn writes_of_a_node_that_does_not_become_ready_are_sent_after_a_while() {
 }
 
 #[test]
-fn only_a_node_with_the_raft_log_signs_the_cluster_log_with_a_checksum() {
-    let mut net = TestNetwork::signed(1, |node| Arc::new(ChecksumSigner::new(node)));
+fn only_a_node_with_the_raft_log_signs_the_cluster_log_with_an_empty_signature() {
+    let mut net = TestNetwork::signed(1, |node| Arc::new(EmptySigner::new(node)));
     let db = net.dbs.get_mut(&1).unwrap();
     let update = LogUpdate {
         entries: &[],
@@ -180,4 +183,24 @@ fn only_a_node_with_the_raft_log_signs_the_cluster_log_with_a_checksum() {
     db.handle_cluster_log(net.now, &[], 0, 2);
 
     assert!(db.store.signed_head(&CLUSTER_LOG).is_some());
+}
+
+#[test]
+fn empty_signature_is_not_sent_and_another_one_keeps_its_encoding() {
+    let head = LogHead {
+        through: 300,
+        floor: 2,
+        entries: 5,
+        root: [7; 16],
+    };
+    let heads = [EMPTY_SIGNATURE, [1; 64]].map(|signature| SignedHead { head, signature });
+
+    let [empty, signed] = heads.map(|head| codec::encode(&head));
+
+    assert_eq!(signed, codec::encode(&(head, [1_u8; 64])));
+    assert_eq!(empty.len(), signed.len() - 63);
+    assert_eq!(
+        [empty, signed].map(|bytes| codec::decode::<SignedHead>(&bytes).unwrap()),
+        heads
+    );
 }

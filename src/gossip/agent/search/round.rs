@@ -1,0 +1,175 @@
+//! One round of the search: when each address of the seeds is asked, and which requests are running.
+//!
+//! Most addresses may be stale, so a round soon asks many at once. But those that answer probably belong to one cluster, whose first
+//! member list has them all. So only a few requests may have a connection. Otherwise many nodes that start at once would all connect to
+//! each other.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{
+        PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::{MutexGuard, Semaphore, SemaphorePermit, watch},
+    time::{Instant, sleep_until, timeout},
+};
+use tracing_mutex::stdsync::Mutex;
+
+/// Time limit of a round. A read fails after 8 s.
+pub(super) const ROUND_MAX: Duration = Duration::from_millis(6_500);
+/// Number of addresses that are asked at once. A round doubles it at an interval.
+pub(super) const ASKED_AT_ONCE: usize = 3;
+const DOUBLE_EVERY: Duration = Duration::from_millis(100);
+/// Limit of the concurrent requests of a round. Further ones wait.
+const CONCURRENT_MAX: usize = 256;
+/// At this interval one more request may have a connection. A process that is paused accepts it, but never answers.
+const ONE_MORE_EVERY: Duration = Duration::from_millis(500);
+/// The pause between two requests, in which the first may get its connection. While many nodes start, it is longer.
+const PAUSE: Duration = Duration::from_millis(2);
+const SLOW_PAUSE: Duration = Duration::from_millis(500);
+
+/// What a round waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoundGoal {
+    /// The entries of a synced member. A seed that refuses the connection may be about to start.
+    Entries,
+    /// Any answer of each address.
+    Answers,
+}
+
+/// The requests to all addresses of the seeds.
+pub(super) struct SearchRound {
+    pub(super) begun: Instant,
+    pub(super) goal: RoundGoal,
+    /// The time of the last request. The address that is asked next holds the lock.
+    queue: tokio::sync::Mutex<Option<Instant>>,
+    addresses: Mutex<BTreeSet<SocketAddr>>,
+    permits: Semaphore,
+    /// Number of running requests that have a connection.
+    connected: watch::Sender<usize>,
+}
+
+/// The first place in the queue of a round.
+pub(super) struct FirstInQueue<'a> {
+    round: &'a SearchRound,
+    last_request: MutexGuard<'a, Option<Instant>>,
+}
+
+/// A running request of a round.
+pub(super) struct RoundRequest<'a> {
+    round: &'a SearchRound,
+    is_connected: AtomicBool,
+    _permit: Option<SemaphorePermit<'a>>,
+}
+
+impl SearchRound {
+    pub(super) fn new(goal: RoundGoal) -> Self {
+        Self {
+            begun: Instant::now(),
+            goal,
+            queue: tokio::sync::Mutex::default(),
+            addresses: Mutex::default(),
+            permits: Semaphore::new(CONCURRENT_MAX),
+            connected: watch::Sender::new(0),
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.begun + ROUND_MAX
+    }
+
+    /// Returns when to ask an address; `None` if another name has it too.
+    pub(super) fn turn_of(&self, address: SocketAddr) -> Option<Instant> {
+        let mut addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let doublings = (addresses.len() / ASKED_AT_ONCE + 1).ilog2();
+        addresses
+            .insert(address)
+            .then(|| Instant::now() + DOUBLE_EVERY * doublings)
+    }
+
+    pub(super) async fn begin_request(&self) -> RoundRequest<'_> {
+        RoundRequest {
+            round: self,
+            is_connected: AtomicBool::new(false),
+            // The semaphore is never closed.
+            _permit: self.permits.acquire().await.ok(),
+        }
+    }
+
+    pub(super) async fn until_first(&self) -> FirstInQueue<'_> {
+        FirstInQueue {
+            round: self,
+            last_request: self.queue.lock().await,
+        }
+    }
+}
+
+impl FirstInQueue<'_> {
+    /// Waits until the next request may begin. With `is_slow`, the requests are rare, and follow each other.
+    pub(super) async fn until_due(&mut self, is_slow: bool) {
+        if let Some(last) = *self.last_request {
+            sleep_until(last + if is_slow { SLOW_PAUSE } else { PAUSE }).await;
+        }
+        let mut connected = self.round.connected.subscribe();
+        loop {
+            let added = self.round.begun.elapsed().div_duration_f64(ONE_MORE_EVERY) as usize;
+            let limit = if is_slow { 1 } else { ASKED_AT_ONCE + added };
+            if *connected.borrow_and_update() < limit {
+                break;
+            }
+            let _later = timeout(ONE_MORE_EVERY, connected.changed()).await;
+        }
+        *self.last_request = Some(Instant::now());
+    }
+}
+
+impl RoundRequest<'_> {
+    pub(super) fn mark_connected(&self) {
+        if !self.is_connected.swap(true, Relaxed) {
+            (self.round.connected).send_modify(|count| *count += 1);
+        }
+    }
+}
+
+impl Drop for RoundRequest<'_> {
+    fn drop(&mut self) {
+        if *self.is_connected.get_mut() {
+            (self.round.connected).send_modify(|count| *count -= 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_requests_with_a_connection_delay_the_next_one() {
+        for (is_connected, expected) in [(false, 6 * PAUSE), (true, 4 * ONE_MORE_EVERY)] {
+            let round = SearchRound::new(RoundGoal::Entries);
+            let mut requests = Vec::new();
+
+            for _ in 0..ASKED_AT_ONCE + 4 {
+                round.until_first().await.until_due(false).await;
+                requests.push(round.begin_request().await);
+                if is_connected {
+                    requests[requests.len() - 1].mark_connected();
+                }
+            }
+
+            let took = round.begun.elapsed();
+            assert!(
+                (expected..expected + 20 * PAUSE).contains(&took),
+                "{took:?}"
+            );
+        }
+    }
+}
