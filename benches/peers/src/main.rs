@@ -49,6 +49,9 @@ struct Args {
     /// Duration of the idle measurements before and after the writes, in seconds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     idle: u64,
+    /// Give each node the addresses of all others as seeds, as a name in DNS does, instead of only that of the first one
+    #[arg(long)]
+    all_seeds: bool,
     /// Do not measure the detection of a crash
     #[arg(long)]
     no_crash: bool,
@@ -87,6 +90,7 @@ fn main() -> anyhow::Result<()> {
                 let run = Run {
                     contender,
                     nodes,
+                    seeds: if args.all_seeds { nodes } else { 1 },
                     writes: args.writes,
                     idle: Duration::from_secs(args.idle),
                     seed,

@@ -42,6 +42,8 @@ pub struct Run {
     pub contender: Contender,
     /// Number of nodes.
     pub nodes: u16,
+    /// How many of them are seeds.
+    pub seeds: u16,
     /// Number of writes.
     pub writes: u16,
     /// Duration of each idle measurement.
@@ -67,7 +69,8 @@ impl Run {
     async fn execute_with<P: Peer>(self) -> anyhow::Result<()> {
         let arrivals = Arc::new(Arrivals::new(self.nodes.into()));
         if self.is_victim {
-            let _node = P::start(self.contender.settings, self.nodes, &arrivals).await?;
+            let _node =
+                P::start(self.contender.settings, self.nodes, self.seeds, &arrivals).await?;
             return std::future::pending().await;
         }
         let cluster = MeasuredCluster::<P>::start(self, arrivals).await?;
@@ -95,7 +98,7 @@ impl<P: Peer> MeasuredCluster<P> {
     /// Starts the seed, and then all others at once.
     async fn start(run: Run, arrivals: Arc<Arrivals>) -> anyhow::Result<Self> {
         let memory = usage::peak_memory()?;
-        let start = |number| P::start(run.contender.settings, number, &arrivals);
+        let start = |number| P::start(run.contender.settings, number, run.seeds, &arrivals);
         let mut nodes = vec![start(0).await?];
         let meter = Meter::start()?;
         let started = async {

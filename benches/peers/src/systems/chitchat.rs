@@ -21,6 +21,7 @@ impl Peer for ChitchatPeer {
     async fn start(
         settings: Settings,
         number: u16,
+        seeds: u16,
         arrivals: &Arc<Arrivals>,
     ) -> anyhow::Result<Self> {
         let config = ChitchatConfig {
@@ -31,7 +32,7 @@ impl Peer for ChitchatPeer {
                 Settings::Fast { every, .. } => every,
             },
             listen_addr: address(number),
-            seed_nodes: Vec::from_iter((number > 0).then(|| address(0).to_string())),
+            seed_nodes: Vec::from_iter((0..seeds).map(|seed| address(seed).to_string())),
             failure_detector_config: FailureDetectorConfig::default(),
             marked_for_deletion_grace_period: Duration::from_mins(15),
             catchup_callback: None,

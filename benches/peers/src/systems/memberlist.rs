@@ -43,6 +43,7 @@ impl Peer for MemberlistPeer {
     async fn start(
         settings: Settings,
         number: u16,
+        seeds: u16,
         arrivals: &Arc<Arrivals>,
     ) -> anyhow::Result<Self> {
         let options = match settings {
@@ -62,7 +63,8 @@ impl Peer for MemberlistPeer {
         });
         let delegate = CompositeDelegate::new().with_node_delegate(Arc::clone(&gossip));
         let list = Memberlist::with_delegate(delegate, net, options).await?;
-        let seed = || MaybeResolvedAddress::resolved(address(0));
+        // One earlier node is enough, and a join to each seed would exchange all members with it.
+        let seed = || MaybeResolvedAddress::resolved(address((number / 2).min(seeds - 1)));
         while number > 0 && list.join(seed()).await.is_err() {
             sleep(JOIN_AGAIN_AFTER).await;
         }

@@ -22,10 +22,11 @@ const FIRST_PORT: u16 = 20_000;
 /// no polling.
 #[expect(async_fn_in_trait, reason = "only the main task calls it")]
 pub trait Peer: Sized {
-    /// Starts a node. Its seed is the node with the number 0.
+    /// Starts a node. The first `seeds` nodes are its seeds.
     async fn start(
         settings: Settings,
         number: u16,
+        seeds: u16,
         arrivals: &Arc<Arrivals>,
     ) -> anyhow::Result<Self>;
 

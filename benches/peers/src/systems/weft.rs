@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use weft_gossip::{Change, Member, MemberState, Node, Table, Watch};
+use weft_gossip::{Change, Member, MemberState, Node, NodeBuilder, Table, Watch};
 
 use super::{FIRST_VALUE, Peer, Settings, address};
 use crate::{arrivals::Arrivals, payload};
@@ -36,11 +36,18 @@ struct SeenEntries {
 }
 
 impl Peer for WeftPeer {
-    async fn start(_: Settings, number: u16, arrivals: &Arc<Arrivals>) -> anyhow::Result<Self> {
+    async fn start(
+        _: Settings,
+        number: u16,
+        seeds: u16,
+        arrivals: &Arc<Arrivals>,
+    ) -> anyhow::Result<Self> {
         let builder = Node::builder()
             .secret(SECRET)
             .name(format!("node-{number}"));
-        let builder = builder.listen(address(number)).seed(address(0));
+        let builder = (0..seeds)
+            .map(address)
+            .fold(builder.listen(address(number)), NodeBuilder::seed);
         let node = builder.start().await?;
         let table = node.table("bench")?;
         // A node can only write its own entries, so each has its own key.

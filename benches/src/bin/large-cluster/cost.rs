@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{
     hosts::{self, Host, Hosts, Usage},
-    system::call,
+    system::{call, call_for_text},
 };
 
 /// Names of counters in the status of Weft.
@@ -71,6 +71,24 @@ impl Cost {
     pub(crate) fn counter(&self, name: &str) -> Option<f64> {
         self.counters.get(name).copied()
     }
+}
+
+/// Returns what all running daemons of Weft have sent since their start, by its kind. Releases before 0.6.0 do not count that.
+pub(crate) async fn sent_by_kind(hosts: &Hosts) -> BTreeMap<String, f64> {
+    let requests = hosts
+        .all()
+        .map(|host| call_for_text(host, "GET", "metrics", Value::Null));
+    let mut sums = BTreeMap::new();
+    for metrics in join_all(requests).await.into_iter().flatten() {
+        let samples = metrics.lines().filter_map(|line| {
+            line.strip_prefix("weft_gossip_sent_bytes_total{kind=\"")?
+                .split_once("\"} ")
+        });
+        for (kind, bytes) in samples {
+            *sums.entry(kind.to_owned()).or_default() += bytes.parse::<f64>().unwrap_or(f64::NAN);
+        }
+    }
+    sums
 }
 
 /// Returns the sums of the counters of all running daemons of Weft.

@@ -206,13 +206,23 @@ pub(crate) async fn call(
     path: &str,
     body: Value,
 ) -> anyhow::Result<Value> {
+    let text = call_for_text(host, method, path, body).await?;
+    Ok(serde_json::from_str(&text).unwrap_or_default())
+}
+
+pub(crate) async fn call_for_text(
+    host: Host,
+    method: &str,
+    path: &str,
+    body: Value,
+) -> anyhow::Result<String> {
     let mut text = String::new();
     let mut response = request(host, method, path, &body).await?;
     response.read_to_string(&mut text).await?;
     let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
     let is_success = head.split(' ').nth(1).is_some_and(|it| it.starts_with('2'));
     ensure!(is_success, "{method} {path} on n{host}: {body}");
-    Ok(serde_json::from_str(body).unwrap_or_default())
+    Ok(body.to_owned())
 }
 
 /// Sends a request of HTTP/1.0, so that the response has no chunks.

@@ -82,7 +82,7 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
         }
         match (workload, cluster.is_weft()) {
             (Workload::Endpoints, _) if cluster.run.system.has_tokens() => {
-                cluster.endpoints().await?
+                cluster.endpoints().await?;
             }
             (Workload::Write, _) => cluster.write().await?,
             (Workload::Kill, _) => cluster.kill().await?,
@@ -124,7 +124,14 @@ impl MeasuredCluster {
             "all start at once: until all see all, s",
             took.as_secs_f64(),
         );
-        self.finish("all start at once", &mark).await
+        self.finish("all start at once", &mark).await?;
+        for (kind, bytes) in cost::sent_by_kind(&self.hosts).await {
+            Figure::print(
+                &format!("all start at once: of that {kind}, MB"),
+                bytes / 1e6,
+            );
+        }
+        Ok(())
     }
 
     async fn write_own_entries(&mut self) -> anyhow::Result<()> {
