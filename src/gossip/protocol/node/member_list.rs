@@ -190,6 +190,7 @@ fn list_request(to: NodeId, now: Instant) -> StreamCall {
 /// The reply of a seed to [`super::MEMBERS_REQUEST`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct SeedList {
     /// The members that it knows, and itself.
     pub members: Vec<MemberUpdate>,
