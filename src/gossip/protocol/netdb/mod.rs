@@ -784,12 +784,14 @@ impl NetDb {
                 self.sync.burst.announce_soon(now);
                 continue;
             }
-            // The root of the tree has pulled it.
-            if self.sync.burst.covers(network) && self.sync.lag.was_announced(&new.log, new.seq) {
+            let is_repaired = new.from.is_some() && (is_fetched || self.gaps.contains(&new.log));
+            // The tree brings it to the others. If each of them passed on each new log, their overload would not end.
+            let is_costly = is_repaired || (new.from.is_some() && self.gossip.is_overloaded());
+            if is_costly && self.sync.burst.covers(network) {
                 continue;
             }
             let ring = self.store.ring(network);
-            if new.from.is_some() && (is_fetched || self.gaps.contains(&new.log)) {
+            if is_repaired {
                 self.gossip.forward_repaired(now, ring, new);
             } else {
                 self.gossip.push_entry(now, ring, new);

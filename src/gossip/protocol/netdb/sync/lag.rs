@@ -79,11 +79,6 @@ impl LagDetector {
         }
     }
 
-    /// Returns whether a log entry was announced before it arrived. That is forgotten soon after its arrival.
-    pub(crate) fn was_announced(&self, log: &LogId, seq: u64) -> bool {
-        (self.announced.get(log)).is_some_and(|(_, newest)| seq <= newest.seq)
-    }
-
     /// Called when a sync that was requested at `since` has failed.
     pub(super) fn handle_failure(
         &mut self,

@@ -33,7 +33,7 @@ const LASTING_ROUNDS: u32 = 6;
 const WITHHELD_ROUNDS: u32 = 2;
 /// Delay of the announcement of a withheld write. Most programs write at their start, and the root should pull only once.
 const ANNOUNCE_AFTER: Duration = Duration::from_millis(20);
-/// For how long after its first member a node counts as new.
+/// For how long after its first member, and after its initial sync, a node counts as new. Its first write waits for that sync.
 const NEW_FOR: Duration = Duration::from_secs(5);
 
 /// Whether many nodes are starting.
@@ -42,7 +42,8 @@ pub(crate) struct StartBurst {
     is_enabled: bool,
     /// The times of the last starts, at most [`STARTS_MIN`].
     starts: VecDeque<Instant>,
-    first_member_at: Option<Instant>,
+    /// `None` until the first member.
+    new_until: Option<Instant>,
     active: Option<ActiveBurst>,
     /// The root to which this node has announced its logs since the last poll.
     announced_to: Option<NodeId>,
@@ -83,7 +84,7 @@ impl StartBurst {
         if count == 0 || !self.is_enabled {
             return;
         }
-        self.first_member_at.get_or_insert(now);
+        self.new_until.get_or_insert(now + NEW_FOR);
         (self.starts).extend(std::iter::repeat_n(now, count.min(STARTS_PER_MESSAGE_MAX)));
         let older = self.starts.len().saturating_sub(STARTS_MIN);
         self.starts.drain(..older);
@@ -119,7 +120,7 @@ impl StartBurst {
         let is_recent = |active: &ActiveBurst| active.quiet_rounds <= WITHHELD_ROUNDS;
         self.covers(network)
             && self.active.as_ref().is_some_and(is_recent)
-            && self.first_member_at.is_none_or(|at| now < at + NEW_FOR)
+            && self.new_until.is_none_or(|until| now < until)
     }
 
     /// Called for a withheld write. The writes of a moment share one announcement.
@@ -160,12 +161,16 @@ impl AntiEntropy {
     /// Runs a round if it is due, or ends the burst.
     pub(super) fn run_burst_round(&mut self, parts: &mut SyncContext<'_>, now: Instant) {
         let is_due = self.burst.poll_timeout().is_some_and(|at| at <= now);
+        let is_syncing = (NETWORKS.iter()).any(|network| self.initial.contains_key(network));
         let Some(active) = self.burst.active.as_mut().filter(|_| is_due) else {
             return;
         };
         active.announce_at = None;
         if active.next_round <= now {
             active.next_round = now + round_time(parts);
+            if is_syncing {
+                self.burst.new_until = Some(active.next_round + NEW_FOR);
+            }
             active.quiet_rounds += 1;
             active.reported_rounds = active.reported_rounds.saturating_sub(1);
             if active.quiet_rounds > LASTING_ROUNDS {

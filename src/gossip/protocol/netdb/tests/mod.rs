@@ -2,6 +2,7 @@
 
 mod attach;
 mod barrier;
+mod bursts;
 mod departures;
 mod digests;
 mod hostile;
