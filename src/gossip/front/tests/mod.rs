@@ -4,6 +4,7 @@
 
 mod bursts;
 mod claims;
+mod costs;
 mod entries;
 mod member_lists;
 mod simulation;
