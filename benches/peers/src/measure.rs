@@ -1,8 +1,8 @@
 //! One run of one system: all nodes start at once, idle, write, and lose a member. Each step prints its figures.
 
-use std::{collections::BTreeMap, process::Stdio, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem::ManuallyDrop, process::Stdio, sync::Arc, time::Duration};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use report::{Figure, median};
 use serde::{Deserialize, Serialize};
@@ -82,15 +82,14 @@ impl Run {
         if self.has_crash {
             cluster.crash().await?;
         }
-        // The process ends without a stop of each node, which the others would have to handle.
-        std::mem::forget(cluster);
         Ok(())
     }
 }
 
 struct MeasuredCluster<P> {
     run: Run,
-    nodes: Vec<P>,
+    /// The process ends without a stop of each node, which all others would have to handle.
+    nodes: Vec<ManuallyDrop<P>>,
     arrivals: Arc<Arrivals>,
 }
 
@@ -98,7 +97,10 @@ impl<P: Peer> MeasuredCluster<P> {
     /// Starts the seed, and then all others at once.
     async fn start(run: Run, arrivals: Arc<Arrivals>) -> anyhow::Result<Self> {
         let memory = usage::peak_memory()?;
-        let start = |number| P::start(run.contender.settings, number, run.seeds, &arrivals);
+        let start = async |number| {
+            let node = P::start(run.contender.settings, number, run.seeds, &arrivals);
+            node.await.map(ManuallyDrop::new)
+        };
         let mut nodes = vec![start(0).await?];
         let meter = Meter::start()?;
         let started = async {
@@ -110,7 +112,7 @@ impl<P: Peer> MeasuredCluster<P> {
         };
         let mut descriptors = 0;
         let took = tokio::select! {
-            took = timeout(CONVERGED_WITHIN, started) => took??,
+            took = timeout(CONVERGED_WITHIN, started) => took.context("the nodes do not all know each other")??,
             Err(error) = follow_descriptors(&mut descriptors) => return Err(error),
         };
         let (used, count) = (meter.read()?, f64::from(run.nodes));
@@ -174,7 +176,8 @@ impl<P: Peer> MeasuredCluster<P> {
             let bytes = bytes / f64::from(self.run.writes) / count;
             Figure::print("write: traffic per node, B", bytes);
         }
-        let removals = self.nodes.iter().map(P::removals).sum::<Option<usize>>();
+        let removals = self.nodes.iter().map(|node| node.removals());
+        let removals = removals.sum::<Option<usize>>();
         if let Some(removals) = removals {
             Figure::print("healthy members reported as down", removals as f64);
         }
@@ -185,6 +188,8 @@ impl<P: Peer> MeasuredCluster<P> {
         Figure::print("idle: traffic per node, B/s", bytes / count);
         let share = settled.processor_seconds / settled.seconds;
         Figure::print("idle: all nodes, % of a core", share * 1e2);
+        let wake_ups = settled.wake_ups / settled.seconds;
+        Figure::print("idle: wake-ups of the process per second", wake_ups);
         Ok(())
     }
 
@@ -213,7 +218,7 @@ impl<P: Peer> MeasuredCluster<P> {
     }
 }
 
-async fn until_all_know(nodes: &[impl Peer], count: u16) {
+async fn until_all_know(nodes: &[ManuallyDrop<impl Peer>], count: u16) {
     for node in nodes {
         while node.known().await != usize::from(count) {
             sleep(ASK_EVERY).await;

@@ -3,7 +3,10 @@
 use std::{fs, time::Duration};
 
 use anyhow::Context;
-use nix::time::{ClockId, clock_gettime};
+use nix::{
+    sys::resource::{UsageWho, getrusage},
+    time::{ClockId, clock_gettime},
+};
 use tokio::time::Instant;
 
 /// The counters at one time.
@@ -11,6 +14,7 @@ use tokio::time::Instant;
 pub(crate) struct Meter {
     at: Instant,
     processor: Duration,
+    wake_ups: i64,
     bytes: u64,
 }
 
@@ -19,6 +23,7 @@ pub(crate) struct Meter {
 pub(crate) struct Usage {
     pub(crate) seconds: f64,
     pub(crate) processor_seconds: f64,
+    pub(crate) wake_ups: f64,
     /// With all headers.
     pub(crate) bytes: f64,
 }
@@ -28,6 +33,7 @@ impl Meter {
         Ok(Self {
             at: Instant::now(),
             processor: clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID)?.into(),
+            wake_ups: getrusage(UsageWho::RUSAGE_SELF)?.voluntary_context_switches(),
             bytes: number_after("/proc/self/net/dev", "lo:")?,
         })
     }
@@ -37,6 +43,7 @@ impl Meter {
         Ok(Usage {
             seconds: (now.at - self.at).as_secs_f64(),
             processor_seconds: (now.processor - self.processor).as_secs_f64(),
+            wake_ups: (now.wake_ups - self.wake_ups) as f64,
             bytes: (now.bytes - self.bytes) as f64,
         })
     }
@@ -95,6 +102,7 @@ mod tests {
         Usage {
             seconds,
             processor_seconds: 0.0,
+            wake_ups: 0.0,
             bytes,
         }
     }
