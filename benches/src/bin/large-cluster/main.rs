@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each cluster runs in mount, network and process namespaces of its own, which end with it. Needs root, `ip`, `nft` and
-//! util-linux. The exit code is 1 if a workload did not complete, or if `--max-slowdown` was exceeded.
+//! util-linux. The exit code is 1 if Weft did not complete a workload, or if `--max-slowdown` was exceeded.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -141,8 +141,10 @@ async fn main() -> anyhow::Result<ExitCode> {
                 results.insert(nodes.into(), column, figure);
             };
             if !isolated(&run, record).await? {
-                eprintln!("{title}, {nodes} nodes: not completed");
-                code = ExitCode::FAILURE;
+                println!("{title} has not completed a run with {nodes} nodes.\n");
+                if *system != System::Serf {
+                    code = ExitCode::FAILURE;
+                }
             }
         }
         println!("{}", results.table(nodes.into()));
@@ -162,7 +164,8 @@ async fn main() -> anyhow::Result<ExitCode> {
 /// Starts this program again in new namespaces, with a higher priority than the daemons. Returns whether it succeeded.
 async fn isolated(run: &Run, mut record: impl FnMut(Figure)) -> anyhow::Result<bool> {
     let mut child = Command::new("nice")
-        .args(["-n", "-10", "prlimit", "--nofile=16384", "unshare"])
+        .args(["-n", "-10", "setpriv", "--pdeathsig", "KILL"])
+        .args(["prlimit", "--nofile=16384", "unshare"])
         .args(["--mount", "--net", "--pid", "--kill-child", "--mount-proc"])
         .arg(std::env::current_exe()?)
         .env(RUN, serde_json::to_string(run)?)
