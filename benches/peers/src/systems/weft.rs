@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
+use tokio::task::JoinSet;
 use weft_gossip::{Change, Member, MemberState, Node, NodeBuilder, Table, Watch};
 
 use super::{FIRST_VALUE, Peer, Settings, address};
@@ -27,6 +28,7 @@ pub struct WeftPeer {
     table: Table,
     key: String,
     seen: Arc<SeenEntries>,
+    _watches: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
@@ -55,15 +57,17 @@ impl Peer for WeftPeer {
         table.put(&key, FIRST_VALUE).await?;
         let seen = Arc::<SeenEntries>::default();
         let entries = follow_entries(table.watch(), number, seen.clone(), arrivals.clone());
-        tokio::spawn(entries);
+        let mut watches = JoinSet::new();
+        watches.spawn(entries);
         if number.is_multiple_of(MEMBERS_WATCHED_BY) {
-            tokio::spawn(follow_members(node.watch_members(), seen.clone()));
+            watches.spawn(follow_members(node.watch_members(), seen.clone()));
         }
         Ok(Self {
             node,
             table,
             key,
             seen,
+            _watches: watches,
         })
     }
 
