@@ -114,7 +114,7 @@ pub(crate) struct SyncCall {
     pub(crate) step: SyncStep,
     /// The last log in a fetch request, if there were more.
     through: Option<LogId>,
-    started: Instant,
+    pub(super) started: Instant,
     pub(crate) until: Instant,
     /// Whether logs in the request have been dropped since. Then the response is based on outdated state.
     pub(crate) is_outdated: bool,

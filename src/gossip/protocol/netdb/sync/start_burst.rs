@@ -8,6 +8,7 @@
 //!
 //! A node notices a burst by the members that come up. A new node learns of it from its seed. The burst ends some rounds after the last
 //! new log. Then the ordinary comparisons find whatever the tree has missed, such as the logs of a node that did not reach the root.
+//! A node whose sync stalls returns to these comparisons at once.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -35,6 +36,9 @@ const WITHHELD_ROUNDS: u32 = 2;
 const ANNOUNCE_AFTER: Duration = Duration::from_millis(20);
 /// For how long after its first member, and after its initial sync, a node counts as new. Its first write waits for that sync.
 const NEW_FOR: Duration = Duration::from_secs(5);
+/// A node leaves the tree if a sync takes this many rounds without overload, and for how long it then ignores bursts.
+const STALLED_ROUNDS: u32 = 6;
+const SUSPENDED_FOR: Duration = Duration::from_secs(30);
 
 /// Whether many nodes are starting.
 #[derive(Debug, Default)]
@@ -45,6 +49,7 @@ pub(crate) struct StartBurst {
     /// `None` until the first member.
     new_until: Option<Instant>,
     active: Option<ActiveBurst>,
+    suspended_until: Instant,
     /// The root to which this node has announced its logs since the last poll.
     announced_to: Option<NodeId>,
 }
@@ -99,6 +104,9 @@ impl StartBurst {
 
     /// Begins a burst, or extends it.
     pub(crate) fn begin(&mut self, now: Instant) {
+        if now < self.suspended_until {
+            return;
+        }
         self.active.get_or_insert(ActiveBurst {
             next_round: now + ANNOUNCE_AFTER,
             announce_at: None,
@@ -161,6 +169,10 @@ impl AntiEntropy {
     /// Runs a round if it is due, or ends the burst.
     pub(super) fn run_burst_round(&mut self, parts: &mut SyncContext<'_>, now: Instant) {
         let is_due = self.burst.poll_timeout().is_some_and(|at| at <= now);
+        if is_due && self.is_tree_stalled(parts, now) {
+            self.burst.active = None;
+            self.burst.suspended_until = now + SUSPENDED_FOR;
+        }
         let is_syncing = (NETWORKS.iter()).any(|network| self.initial.contains_key(network));
         let Some(active) = self.burst.active.as_mut().filter(|_| is_due) else {
             return;
@@ -182,6 +194,14 @@ impl AntiEntropy {
         for network in NETWORKS {
             self.announce_to_root(parts, network);
         }
+    }
+
+    /// The tree has one connection for each node. It stalls after lost segments, or behind a firewall.
+    fn is_tree_stalled(&self, parts: &mut SyncContext<'_>, now: Instant) -> bool {
+        let limit = STALLED_ROUNDS * round_time(parts);
+        let mut calls = self.client.in_flight.values();
+        !parts.gossip.is_overloaded()
+            && calls.any(|call| NETWORKS.contains(&call.network) && call.started + limit <= now)
     }
 
     /// Announces this node's log in a network to the root, unless that has confirmed it.

@@ -56,6 +56,28 @@ fn first_write_after_a_slow_initial_sync_is_not_pushed() {
     }
 }
 
+#[test]
+fn nodes_leave_a_tree_whose_root_does_not_answer_on_streams() {
+    let mut net = running_cluster();
+    let ring = net.dbs.get_mut(&1).unwrap().store.ring(NetworkId::CLUSTER);
+    net.slow = vec![ring.path_to_root().last().unwrap().0];
+    let (sync, mut parts) = net.dbs.get_mut(&1).unwrap().sync_parts();
+    sync.begin_initial_sync(&mut parts, net.now.instant, NetworkId::CLUSTER);
+
+    for round in 0..32 {
+        for db in net.dbs.values_mut() {
+            db.begin_start_burst(net.now.instant);
+        }
+        net.run(ROUND);
+        if round == 0 {
+            write(&mut net);
+            assert_eq!(copies(&net), 1);
+        }
+    }
+
+    assert_eq!(copies(&net), 40);
+}
+
 /// Returns nodes with a shared secret that have met long ago.
 fn running_cluster() -> TestNetwork {
     let mut net = TestNetwork::new(NODES);
