@@ -29,6 +29,10 @@ const DOUBLE_EVERY: Duration = Duration::from_millis(100);
 const CONCURRENT_MAX: usize = 256;
 /// At this interval one more request may have a connection. A process that is paused accepts it, but never answers.
 const ONE_MORE_EVERY: Duration = Duration::from_millis(500);
+/// After this time the limit also doubles at an interval, so that each address is asked in time. Not while this node is overloaded: then
+/// the seeds on its host are probably slow, and each handshake adds to that.
+const DOUBLED_AFTER: Duration = Duration::from_millis(1_500);
+const CONNECTED_DOUBLE_EVERY: Duration = Duration::from_millis(250);
 /// The pause between two requests, in which the first may get its connection. While many nodes start, it is longer.
 const PAUSE: Duration = Duration::from_millis(2);
 const SLOW_PAUSE: Duration = Duration::from_millis(500);
@@ -40,6 +44,15 @@ pub(super) enum RoundGoal {
     Entries,
     /// Any answer of each address.
     Answers,
+}
+
+/// How fast a round adds requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoundPace {
+    Normal,
+    Overloaded,
+    /// This node has met a member that reports many starts. The requests are rare, and follow each other.
+    InBurst,
 }
 
 /// The requests to all addresses of the seeds.
@@ -95,6 +108,18 @@ impl SearchRound {
             .then(|| Instant::now() + DOUBLE_EVERY * doublings)
     }
 
+    fn connected_max(&self, pace: RoundPace) -> usize {
+        let elapsed = self.begun.elapsed();
+        let count = ASKED_AT_ONCE + elapsed.div_duration_f64(ONE_MORE_EVERY) as usize;
+        let late = elapsed.saturating_sub(DOUBLED_AFTER);
+        let doublings = late.div_duration_f64(CONNECTED_DOUBLE_EVERY) as u32;
+        match pace {
+            RoundPace::Normal => count << doublings.min(CONCURRENT_MAX.ilog2()),
+            RoundPace::Overloaded => count,
+            RoundPace::InBurst => 1,
+        }
+    }
+
     pub(super) async fn begin_request(&self) -> RoundRequest<'_> {
         RoundRequest {
             round: self,
@@ -113,19 +138,15 @@ impl SearchRound {
 }
 
 impl FirstInQueue<'_> {
-    /// Waits until the next request may begin. With `is_slow`, the requests are rare, and follow each other.
-    pub(super) async fn until_due(&mut self, is_slow: bool) {
+    /// Waits until the next request may begin.
+    pub(super) async fn until_due(&mut self, pace: RoundPace) {
         if let Some(last) = *self.last_request {
+            let is_slow = pace == RoundPace::InBurst;
             sleep_until(last + if is_slow { SLOW_PAUSE } else { PAUSE }).await;
         }
         let mut connected = self.round.connected.subscribe();
-        loop {
-            let added = self.round.begun.elapsed().div_duration_f64(ONE_MORE_EVERY) as usize;
-            let limit = if is_slow { 1 } else { ASKED_AT_ONCE + added };
-            if *connected.borrow_and_update() < limit {
-                break;
-            }
-            let _later = timeout(ONE_MORE_EVERY, connected.changed()).await;
+        while *connected.borrow_and_update() >= self.round.connected_max(pace) {
+            let _later = timeout(CONNECTED_DOUBLE_EVERY, connected.changed()).await;
         }
         *self.last_request = Some(Instant::now());
     }
@@ -158,7 +179,11 @@ mod tests {
             let mut requests = Vec::new();
 
             for _ in 0..ASKED_AT_ONCE + 4 {
-                round.until_first().await.until_due(false).await;
+                round
+                    .until_first()
+                    .await
+                    .until_due(RoundPace::Overloaded)
+                    .await;
                 requests.push(round.begin_request().await);
                 if is_connected {
                     requests[requests.len() - 1].mark_connected();
@@ -171,5 +196,20 @@ mod tests {
                 "{took:?}"
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn seeds_that_accept_but_never_answer_do_not_keep_the_last_one_from_being_asked() {
+        let round = SearchRound::new(RoundGoal::Entries);
+        let mut requests = Vec::new();
+
+        for _ in 0..200 {
+            round.until_first().await.until_due(RoundPace::Normal).await;
+            let request = round.begin_request().await;
+            request.mark_connected();
+            requests.push(request);
+        }
+
+        assert!(round.begun.elapsed() < Duration::from_secs(4));
     }
 }

@@ -39,7 +39,7 @@ use super::{
     findings::{SeedAnswer, SeedFindings, missing_addresses},
     lookup_seed,
     members::{ANSWER_WITHIN, CONCURRENT_REQUESTS_MAX},
-    round::{ASKED_AT_ONCE, ROUND_MAX, RoundGoal, SearchRound},
+    round::{ASKED_AT_ONCE, ROUND_MAX, RoundGoal, RoundPace, SearchRound},
 };
 use crate::address::HostPort;
 
@@ -259,8 +259,14 @@ impl SeedSearch {
             return Ok(false);
         }
         // Each of these nodes asks other addresses, so together they still find every member.
-        let is_slow = round.goal == RoundGoal::Entries && handle.has_start_burst().await?;
-        first.until_due(is_slow).await;
+        let pace = if round.goal == RoundGoal::Entries && handle.has_start_burst().await? {
+            RoundPace::InBurst
+        } else if handle.slowdown().await? > 1 {
+            RoundPace::Overloaded
+        } else {
+            RoundPace::Normal
+        };
+        first.until_due(pace).await;
         Ok(!handle.has_live_member_at(address).await?)
     }
 
