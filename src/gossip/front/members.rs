@@ -39,7 +39,7 @@ pub struct Member {
     pub address: SocketAddr,
     /// Its state, as this node sees it.
     pub state: MemberState,
-    /// Its labels. For a member that is not alive, a watch has the last ones and a list has none.
+    /// Its labels, which arrive with its name. For a member that is not alive, a watch has the last ones and a list has none.
     pub labels: BTreeMap<String, String>,
     /// The smoothed round-trip time of this node's probes, when the member was listed or reported. It is `None` for this node, and until
     /// the first probe, which takes up to a second for each member of the cluster. Comparisons ignore it, so its change is no event.

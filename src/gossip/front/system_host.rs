@@ -1,15 +1,25 @@
 //! The host of a program: its sockets, its clocks and its resolver.
 
-use std::{io, net::SocketAddr, thread};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    sync::{Arc, PoisonError, Weak},
+    thread,
+};
 
 use dns_lookup::{LookupError, LookupErrorKind};
 use futures_util::future::BoxFuture;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use tracing_mutex::stdsync::Mutex;
 use weft_agent::host::Host;
 use weft_protocol::front_end::FrontEnd;
 
 /// Limits the lookups of the process. Further ones wait within their deadline.
-static LOOKUPS: Semaphore = Semaphore::const_new(32);
+static LOOKUPS: Semaphore = Semaphore::const_new(512);
+/// The same for each name. Otherwise many nodes with a name that gets no answer would keep the others from resolving theirs.
+static LOOKUPS_OF_NAMES: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+const LOOKUPS_PER_NAME: usize = 32;
 
 /// Remedies name the methods of the builder.
 pub const LIBRARY: &FrontEnd = &FrontEnd {
@@ -40,7 +50,7 @@ impl Host for SystemHost {
         port: u16,
     ) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         Box::pin(async move {
-            let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+            let permit = until_permitted(name).await?;
             let (sender, result) = oneshot::channel();
             let name = name.to_owned();
             thread::Builder::new()
@@ -53,6 +63,27 @@ impl Host for SystemHost {
             result.await.map_err(io::Error::other)?
         })
     }
+}
+
+async fn until_permitted(
+    name: &str,
+) -> io::Result<(OwnedSemaphorePermit, SemaphorePermit<'static>)> {
+    let of_name = lookups_of(name).acquire_owned().await;
+    let of_name = of_name.map_err(io::Error::other)?;
+    Ok((of_name, LOOKUPS.acquire().await.map_err(io::Error::other)?))
+}
+
+fn lookups_of(name: &str) -> Arc<Semaphore> {
+    // Each change is a single insert or removal.
+    let mut names = LOOKUPS_OF_NAMES
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    names.retain(|_, permits| permits.strong_count() > 0);
+    names.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let permits = Arc::new(Semaphore::new(LOOKUPS_PER_NAME));
+        names.insert(name.to_owned(), Arc::downgrade(&permits));
+        permits
+    })
 }
 
 fn lookup_blocking(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -79,4 +110,20 @@ fn lookup_blocking(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 /// Returns the name of the host, or an empty text.
 pub(crate) fn host_name() -> String {
     dns_lookup::get_hostname().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn lookups_that_hang_do_not_delay_those_of_another_name() {
+        let hanging = (0..1_000).filter_map(|_| until_permitted("silent.invalid").now_or_never());
+        let hanging = Vec::from_iter(hanging);
+
+        assert_eq!(hanging.len(), LOOKUPS_PER_NAME);
+        assert!(until_permitted("other.invalid").now_or_never().is_some());
+    }
 }
