@@ -5,7 +5,7 @@
 //! each other.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{
         PoisonError,
@@ -18,7 +18,7 @@ use tokio::{
     sync::{MutexGuard, Semaphore, SemaphorePermit, watch},
     time::{Instant, sleep_until, timeout},
 };
-use tracing_mutex::stdsync::Mutex;
+use tracing_mutex::stdsync::{self, Mutex};
 
 /// Time limit of a round. A read fails after 8 s.
 pub(super) const ROUND_MAX: Duration = Duration::from_millis(6_500);
@@ -61,7 +61,8 @@ pub(super) struct SearchRound {
     pub(super) goal: RoundGoal,
     /// The time of the last request. The address that is asked next holds the lock.
     queue: tokio::sync::Mutex<Option<Instant>>,
-    addresses: Mutex<BTreeSet<SocketAddr>>,
+    /// Whether each address has been asked.
+    addresses: Mutex<BTreeMap<SocketAddr, bool>>,
     permits: Semaphore,
     /// Number of running requests that have a connection.
     connected: watch::Sender<usize>,
@@ -98,14 +99,30 @@ impl SearchRound {
 
     /// Returns when to ask an address; `None` if another name has it too.
     pub(super) fn turn_of(&self, address: SocketAddr) -> Option<Instant> {
-        let mut addresses = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self.addresses();
+        if addresses.contains_key(&address) {
+            return None;
+        }
         let doublings = (addresses.len() / ASKED_AT_ONCE + 1).ilog2();
-        addresses
-            .insert(address)
-            .then(|| Instant::now() + DOUBLE_EVERY * doublings)
+        addresses.insert(address, false);
+        Some(Instant::now() + DOUBLE_EVERY * doublings)
+    }
+
+    pub(super) fn mark_asked(&self, address: SocketAddr) {
+        self.addresses().insert(address, true);
+    }
+
+    pub(super) fn unasked(&self) -> Vec<SocketAddr> {
+        let addresses = self.addresses();
+        let unasked = addresses.iter().filter(|(_, is_asked)| !**is_asked);
+        unasked.map(|(address, _)| *address).collect()
+    }
+
+    fn addresses(&self) -> stdsync::MutexGuard<'_, BTreeMap<SocketAddr, bool>> {
+        // Each change is a single insert.
+        self.addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn connected_max(&self, pace: RoundPace) -> usize {

@@ -104,7 +104,8 @@ impl SeedSearch {
     /// Asks each seed that is no member, and returns those that have not answered.
     pub async fn silent_seeds(&self) -> Result<Vec<String>, Stopped> {
         let seeds = self.search.seeds.borrow().clone();
-        let silent = self.round(&seeds, RoundGoal::Answers).await?;
+        let round = SearchRound::new(RoundGoal::Answers);
+        let silent = self.ask_all(&round, &seeds).await?;
         self.report().await?;
         Ok(silent)
     }
@@ -118,7 +119,7 @@ impl SeedSearch {
             let had_seeds = !asked.is_empty();
             self.findings().resolved.clear();
             asked.extend(remembered.drain(..).map(HostPort::from));
-            self.round(&asked, RoundGoal::Entries).await?;
+            self.search_entries(asked).await?;
             let ending = self.ending.lock().await;
             if had_seeds || seeds.borrow().is_empty() {
                 self.search.handle.end_search().await?;
@@ -130,13 +131,28 @@ impl SeedSearch {
         }
     }
 
+    /// Runs rounds until this node has met a member, or has asked each address. Otherwise its reads would deny the entries there.
+    async fn search_entries(&self, mut seeds: Vec<HostPort>) -> Result<(), Stopped> {
+        loop {
+            let round = SearchRound::new(RoundGoal::Entries);
+            self.ask_all(&round, &seeds).await?;
+            seeds = round.unasked().into_iter().map(HostPort::from).collect();
+            if seeds.is_empty() || !self.is_alone().await? {
+                return Ok(());
+            }
+        }
+    }
+
     /// Asks all addresses of some seeds. Returns the silent ones, and the names without an answer of the name server.
-    async fn round(&self, seeds: &[HostPort], goal: RoundGoal) -> Result<Vec<String>, Stopped> {
-        let round = SearchRound::new(goal);
+    async fn ask_all(
+        &self,
+        round: &SearchRound,
+        seeds: &[HostPort],
+    ) -> Result<Vec<String>, Stopped> {
         let mut seeds = Vec::from_iter(seeds);
         seeds.shuffle(&mut self.search.host.entropy());
         let silent = try_join_all(Vec::from_iter(
-            seeds.into_iter().map(|seed| self.ask_seed(&round, seed)),
+            seeds.into_iter().map(|seed| self.ask_seed(round, seed)),
         ))
         .await?;
         Ok(silent.into_iter().flatten().collect())
@@ -235,6 +251,10 @@ impl SeedSearch {
             }
             let request = async {
                 let request = round.begin_request().await;
+                // A later request may have no time for its answer.
+                if round.begun.elapsed() <= RETRIED_FOR {
+                    round.mark_asked(address);
+                }
                 self.ask(address, limit, &|| request.mark_connected()).await
             };
             let asked = timeout_at(round.deadline(), request).await;
@@ -504,7 +524,8 @@ impl SeedSearch {
             remembered = self.remembered().await;
         }
         seeds.extend(remembered.iter().copied().map(HostPort::from));
-        self.round(&seeds, RoundGoal::Answers).await?;
+        let round = SearchRound::new(RoundGoal::Answers);
+        self.ask_all(&round, &seeds).await?;
         let live = self.search.handle.live_members().await?;
         let findings = self.findings();
         let is_member = |address: &SocketAddr| {

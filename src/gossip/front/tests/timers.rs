@@ -89,6 +89,37 @@ fn first_read_waits_for_a_member_that_answers_late() {
 }
 
 #[test]
+fn read_denies_no_entry_while_seeds_have_not_been_asked() {
+    idle(0, 3).run(async |cluster| {
+        table_of(cluster, 0).await.put("k", "").await.unwrap();
+        cluster.kill(2);
+        for number in 0..2 {
+            cluster.node(number).await.set_seeds([""; 0]).await.unwrap();
+        }
+        wait(10).await;
+        cluster.partition(&[2]);
+        cluster.restart(2);
+        let node = cluster.node(2).await;
+        node.set_seeds([""; 0]).await.unwrap();
+        wait(10).await;
+        cluster.heal();
+        // More than one round can ask.
+        let stale = (1..=8_000).map(|port| format!("192.0.2.1:{port}"));
+        let member = cluster.node(0).await.address().to_string();
+        node.set_seeds(stale.chain([member])).await.unwrap();
+
+        let entry = loop {
+            match node.table("t").unwrap().get("k").await {
+                Ok(entry) => break entry,
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable),
+            }
+        };
+
+        assert!(entry.is_some());
+    });
+}
+
+#[test]
 fn node_with_dead_seeds_serves_its_own_entries_and_names_the_silent_ones() {
     idle(0, 3).run(async |cluster| {
         let (silent, refusing) = (
