@@ -33,7 +33,7 @@ const PLOTTED: [&str; 6] = [
 /// Prepares the network namespace of a run, which ends with this process. The time limit also ends a run whose runtime is too busy for
 /// its own timers.
 const IN_NAMESPACE: &str = r#"ip link set lo up && ulimit -n "$(ulimit -Hn)" &&
-    exec setpriv --pdeathsig TERM timeout --signal KILL 600 "$0""#;
+    exec setpriv --pdeathsig TERM timeout --signal KILL 300 "$0""#;
 
 /// Compares Weft, chitchat and memberlist: their start, a write, their idle cost, and the detection of a crash
 #[derive(Debug, Parser)]
