@@ -672,12 +672,12 @@ impl NetDb {
         self.sync.burst.is_active()
     }
 
-    /// Returns whether a new node should leave its first writes to these rounds.
+    /// Returns whether a new node should leave its first writes to these rounds. Under overload, nodes arrive late.
     pub(crate) fn reports_start_burst(&self) -> bool {
-        self.sync.burst.is_reported()
+        self.sync.burst.is_reported() || (self.has_start_burst() && self.gossip.is_overloaded())
     }
 
-    /// Called when a seed reports that many nodes are starting.
+    /// Called when a member list reports that many nodes are starting.
     pub(crate) fn begin_start_burst(&mut self, now: Instant) {
         self.sync.burst.begin(now);
     }

@@ -266,6 +266,30 @@ mod tests {
     }
 
     #[test]
+    fn requested_list_begins_a_burst_only_with_a_secret() {
+        let list = codec::encode(&vec![member(2)]);
+        for (has_secret, kind) in [
+            (true, MEMBERS_IN_BURST),
+            (true, MEMBERS),
+            (false, MEMBERS_IN_BURST),
+        ] {
+            let mut node = node();
+            if has_secret {
+                node.netdb.use_shared_secret();
+            }
+
+            let call = CallId::external(NodeId(2), at(0).instant);
+            node.handle_stream_reply(at(0), call, &[&[kind], &list[..]].concat())
+                .unwrap();
+
+            assert_eq!(
+                node.netdb().has_start_burst(),
+                has_secret && kind == MEMBERS_IN_BURST
+            );
+        }
+    }
+
+    #[test]
     fn outdated_reply_does_not_revive_failed_member() {
         let mut node = node();
         let mut asked = Vec::new();

@@ -323,6 +323,10 @@ impl Node {
         }
         // An empty reply has no type, and is rejected below.
         let reply = compression::unpack(reply).unwrap_or_default();
+        // A node that its seed has not answered in time may learn of the others only from this list.
+        if reply.first() == Some(&MEMBERS_IN_BURST) && !self.netdb.has_start_burst() {
+            self.netdb.begin_start_burst(now.instant);
+        }
         let taken = match (call.started_at(), reply.split_first()) {
             (None, Some((&SYNC, reply))) => self
                 .netdb

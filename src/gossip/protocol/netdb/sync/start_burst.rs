@@ -6,7 +6,7 @@
 //! - A node that has just started withholds its pushes. Each node announces its own logs to the root, which pulls them.
 //! - In rounds, each node sends its digest to its parent, and syncs only with that one. So it receives each log once, with many others.
 //!
-//! A node notices a burst by the members that come up. A new node learns of it from its seed. The burst ends some rounds after the last
+//! A node notices a burst by the members that come up. A new node learns of it from a member list. The burst ends some rounds after the last
 //! new log. Then the ordinary comparisons find whatever the tree has missed, such as the logs of a node that did not reach the root.
 //! A node whose sync stalls returns to these comparisons at once.
 
@@ -28,6 +28,8 @@ const STARTS_PER_MESSAGE_MAX: usize = 4;
 /// The interval of the rounds. It grows with the members, because a request lists the logs that the node has.
 const ROUND_MIN: Duration = Duration::from_millis(250);
 const ROUND_PER_MEMBER: Duration = Duration::from_millis(2);
+/// Under overload it grows further. Otherwise each few new logs cause a sync on each node, and these keep the root from getting more.
+const MEMBERS_PER_DELAY: u32 = 32;
 /// For how many rounds after the last start or new log a burst lasts, and a new node withholds its pushes. The difference is the time in
 /// which its last write passes the tree.
 const LASTING_ROUNDS: u32 = 6;
@@ -104,7 +106,7 @@ impl StartBurst {
 
     /// Begins a burst, or extends it.
     pub(crate) fn begin(&mut self, now: Instant) {
-        if now < self.suspended_until {
+        if !self.is_enabled || now < self.suspended_until {
             return;
         }
         self.active.get_or_insert(ActiveBurst {
@@ -162,7 +164,9 @@ pub(crate) fn parent(store: &mut LogStore) -> Option<NodeId> {
 /// Returns the interval of the rounds.
 pub(crate) fn round_time(parts: &mut SyncContext<'_>) -> Duration {
     let members = parts.store.ring(NetworkId::CLUSTER).len() as u32;
-    ROUND_MIN.max(ROUND_PER_MEMBER * members) + DELAYS_PER_RESPONSE * parts.gossip.delay()
+    let delay = parts.gossip.delay();
+    let per_member = ROUND_PER_MEMBER.max(delay / MEMBERS_PER_DELAY);
+    ROUND_MIN.max(per_member * members) + DELAYS_PER_RESPONSE * delay
 }
 
 impl AntiEntropy {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::net::{TestNetwork, key, table};
 use crate::{
     model::{NetworkId, Value},
-    netdb::{NetDb, PutMode},
+    netdb::{NetDb, PutMode, sync::DELAYS_PER_RESPONSE},
 };
 
 const NODES: u64 = 40;
@@ -14,14 +14,7 @@ const ROUND: Duration = Duration::from_millis(250);
 #[test]
 fn overloaded_nodes_leave_the_writes_of_others_to_the_tree() {
     for (is_overloaded, at_once) in [(false, 40..=40), (true, 2..=8)] {
-        let mut net = running_cluster();
-        for _ in 0..10 {
-            let deadline = net.now.instant;
-            net.run(ROUND);
-            for db in net.dbs.values_mut().filter(|_| is_overloaded) {
-                db.record_wake(net.now.instant, deadline);
-            }
-        }
+        let mut net = cluster_with_load(is_overloaded);
         for db in net.dbs.values_mut() {
             db.set_direct_up_to(0);
             db.begin_start_burst(net.now.instant);
@@ -32,6 +25,21 @@ fn overloaded_nodes_leave_the_writes_of_others_to_the_tree() {
         assert!(at_once.contains(&copies(&net)), "{}", copies(&net));
         net.run(Duration::from_secs(4));
         assert_eq!(copies(&net), 40);
+    }
+}
+
+#[test]
+fn overload_makes_a_burst_reported_and_its_rounds_longer() {
+    for is_overloaded in [false, true] {
+        let mut net = cluster_with_load(is_overloaded);
+        let db = net.dbs.get_mut(&1).unwrap();
+
+        db.begin_start_burst(net.now.instant);
+
+        assert_eq!(db.reports_start_burst(), is_overloaded);
+        let (_, round) = db.member_list_source();
+        let without_delays = round - DELAYS_PER_RESPONSE * db.overload_delay();
+        assert_eq!(without_delays > ROUND, is_overloaded);
     }
 }
 
@@ -76,6 +84,18 @@ fn nodes_leave_a_tree_whose_root_does_not_answer_on_streams() {
     }
 
     assert_eq!(copies(&net), 40);
+}
+
+fn cluster_with_load(is_overloaded: bool) -> TestNetwork {
+    let mut net = running_cluster();
+    for _ in 0..10 {
+        let deadline = net.now.instant;
+        net.run(ROUND);
+        for db in net.dbs.values_mut().filter(|_| is_overloaded) {
+            db.record_wake(net.now.instant, deadline);
+        }
+    }
+    net
 }
 
 /// Returns nodes with a shared secret that have met long ago.
