@@ -93,7 +93,9 @@ fn show_verification(result: &Verification) -> String {
     }
     let (nodes, entries) = (result.nodes, result.entries);
     let compared = match result.differences.is_empty() {
-        true => format!("{nodes} nodes have the same {entries} entries, and kernels as desired\n"),
+        true => format!(
+            "{nodes} nodes have the same {entries} entries; those with a data plane have the desired kernel state\n"
+        ),
         false => listing.render(),
     };
     compared + &show_silent(&result.silent)
