@@ -306,6 +306,25 @@ async fn address_or_path_in_use_is_reported() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn data_directory_that_is_a_file_is_reported() -> anyhow::Result<()> {
+    let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
+    let at = cluster.add()?;
+    let file = cluster[at].data_dir();
+    fs::write(&file, "text")?;
+
+    for directory in [file.clone(), file.join("below")] {
+        let mut up = cluster[at].weft();
+        up.args(["up", "--init", "--listen", "127.0.0.1:0", "--data-dir"]);
+        up.arg(directory);
+        let cause = format!("{} is not a directory", file.display());
+        run(up.into(), b"").await?.refused(1, &[&cause])?;
+    }
+
+    assert_eq!(fs::read(&file)?, b"text");
+    cluster.end().await
+}
+
+#[tokio::test]
 async fn damaged_or_foreign_data_file_is_reported_and_not_changed() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let at = cluster.add()?;

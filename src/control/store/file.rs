@@ -364,7 +364,16 @@ fn commits(transaction: &WriteTransaction) -> Result<u64, StorageFault> {
 fn lock(directory: &Path) -> Result<DirectoryLock, StorageFault> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
-    builder.create(directory).map_err(StorageFault::Io)?;
+    builder.create(directory).map_err(|error| {
+        let other = directory.ancestors().find(|path| path.exists());
+        StorageFault::Io(match other.filter(|path| !path.is_dir()) {
+            Some(other) => io::Error::new(
+                io::ErrorKind::NotADirectory,
+                format!("{} is not a directory", other.display()),
+            ),
+            None => error,
+        })
+    })?;
     let file = File::open(directory).map_err(StorageFault::Io)?;
     match file.try_lock() {
         Ok(()) => Ok(DirectoryLock(file)),
