@@ -3,7 +3,9 @@
 use std::{path::Path, process::Command};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Observation, Release, Sandbox, Underlay, open_in, until};
+use cluster_tests::cluster::{
+    Cluster, Observation, Release, Sandbox, Underlay, open_in, run, until,
+};
 
 use super::{
     WEFT,
@@ -11,6 +13,28 @@ use super::{
     join,
     servers::{Backend, addresses, create_network, until_reported, until_served_by, weft},
 };
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn second_data_plane_in_one_runtime_directory_is_refused() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
+    let second = cluster.add()?;
+    create_network(&cluster, "").await?;
+    let here = Sandbox::join(&cluster[0], "app", "here").await?;
+    let there = Sandbox::join(&cluster[1], "app", "there").await?;
+    until_connected(&here, &there).await?;
+    let beside = cluster[0].client().socket().with_file_name("second.sock");
+    let mut up = cluster[second].up();
+    up.args(["--init", "--log", "error"]);
+    up.env("WEFT_SOCKET", beside);
+
+    let ran = run(up.into(), b"").await?;
+
+    ran.refused(5, &["another daemon with a data plane", "--socket"])?;
+    ensure!(here.resolves(&there).await?);
+    until_printed(&cluster[0], "status --all --check", 0, &[]).await?;
+    cluster.end().await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]

@@ -1,6 +1,7 @@
 //! The daemon: a member of the cluster, with the container network and the servers.
 
 use std::{
+    fs::File,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -17,7 +18,7 @@ use crate::{
     StartOptions, StartedNode, clock_step,
     config::{Config, ContainerDns},
     control::ControlServer,
-    drivers::{self, namespaces},
+    drivers::{self, Drivers, namespaces},
     engine_cleanup,
     entry_journal::EntryJournal,
     listeners::Listeners,
@@ -36,6 +37,7 @@ pub struct Daemon {
     has_wireguard: bool,
     socket: PathBuf,
     dns: Option<SocketAddr>,
+    _directory_lock: Option<File>,
 }
 
 impl Daemon {
@@ -50,7 +52,11 @@ impl Daemon {
         let mut node = join_gossip(start, &mut listeners, config, &options).await?;
 
         node.progress.begin("preparing the data plane");
-        let (overlay, registry) = drivers::open(config, &node, options.embedding).await?;
+        let Drivers {
+            overlay,
+            registry,
+            directory_lock,
+        } = drivers::open(config, &node, options.embedding).await?;
         let paths = PathKeeper::start(config, options.relay, &mut node, &overlay).await?;
         let controller =
             Controller::new(node.dependencies(registry, &drivers::capabilities(config, &overlay)));
@@ -80,6 +86,7 @@ impl Daemon {
             has_wireguard,
             socket: config.socket.clone(),
             dns,
+            _directory_lock: directory_lock,
         })
     }
 

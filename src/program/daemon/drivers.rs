@@ -2,18 +2,23 @@
 
 use std::{
     collections::BTreeSet,
+    fs::{File, TryLockError},
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use anyhow::Context;
 use nix::{
     errno::Errno,
     unistd::{AccessFlags, access},
 };
 use tokio_util::sync::CancellationToken;
 use weft_agent::address::Advertised;
-use weft_api::http::{UnixServer, types::Code};
+use weft_api::http::{
+    UnixServer,
+    types::{Code, Failure},
+};
 use weft_containers::docker::{engine, plugin as docker};
 use weft_controller::{BENCH_CAPABILITY, LEADERLESS_BENCH_CAPABILITY};
 use weft_core::{
@@ -38,24 +43,68 @@ use crate::{
 /// Socket of the Docker engine, unless it is rootless.
 const ENGINE: &str = "/var/run/docker.sock";
 
-/// Creates the overlay driver, and the registry with it and the plugins or the drivers of the embedding program.
+pub(super) struct Drivers {
+    pub(super) overlay: Arc<Overlay>,
+    /// It has the overlay driver, and the plugins or the drivers of the embedding program.
+    pub(super) registry: Registry,
+    /// See [`lock_runtime_directory`].
+    pub(super) directory_lock: Option<File>,
+}
+
 pub(super) async fn open(
     config: &Config,
     node: &StartingMember,
     embedding: Option<&Embedding>,
-) -> Result<(Arc<Overlay>, Registry), DaemonError> {
+) -> Result<Drivers, DaemonError> {
     if let Some(embedding) = embedding {
         let overlay = Arc::new(overlay_in_memory(node.advertised.address, Vec::new()));
-        return Ok((overlay.clone(), embedding.registry(overlay)?));
+        return Ok(Drivers {
+            registry: embedding.registry(overlay.clone())?,
+            overlay,
+            directory_lock: None,
+        });
     }
     let id = node.member.identity.node;
-    let overlay = Arc::new(overlay(config, &node.store, id, &node.advertised).await?);
+    let mut directory_lock = None;
+    let overlay = Arc::new(match kernel(config).await? {
+        Ok(kernel) => {
+            directory_lock = Some(lock_runtime_directory(&config.socket)?);
+            overlay(kernel, config, &node.store, id, &node.advertised).await?
+        }
+        Err(missing) => overlay_in_memory(node.advertised.address, missing),
+    });
     let plugins = plugins(
         &HostDefaults::here(),
         config.plugin_dir.as_deref(),
         config.docker.as_ref(),
     );
-    Ok((overlay.clone(), registry(overlay, plugins)))
+    Ok(Drivers {
+        registry: registry(overlay.clone(), plugins),
+        overlay,
+        directory_lock,
+    })
+}
+
+/// The files of a data plane have fixed names beside the control socket. A second daemon would end the processes of the first one, and
+/// remove its networks.
+fn lock_runtime_directory(socket: &Path) -> Result<File, DaemonError> {
+    // The store may have locked the directory of the socket itself.
+    let directory = namespaces(socket);
+    let cannot_lock = || format!("cannot lock {}", directory.display());
+    let file = File::open(&directory).with_context(cannot_lock)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            let message = format!(
+                "{} is in use by another daemon with a data plane: choose a --socket in another directory",
+                directory.display()
+            );
+            Err(Failure::new(Code::InUse, message).into())
+        }
+        Err(TryLockError::Error(error)) => {
+            Err(anyhow::Error::from(error).context(cannot_lock()).into())
+        }
+    }
 }
 
 fn registry(overlay: Arc<Overlay>, plugins: plugin::GetterConfig) -> Registry {
@@ -63,18 +112,15 @@ fn registry(overlay: Arc<Overlay>, plugins: plugin::GetterConfig) -> Registry {
     Registry::built_in(overlay).with_source(Arc::new(source))
 }
 
-/// Creates the overlay driver on the kernel data plane, or in memory if that is unavailable.
+/// Creates the overlay driver on the kernel data plane.
 async fn overlay(
+    kernel: Kernel,
     config: &Config,
     store: &Store,
     node: NodeId,
     advertised: &Advertised,
 ) -> Result<Overlay, DaemonError> {
     let vtep = Vtep(advertised.address.ip());
-    let kernel = match kernel(config).await? {
-        Ok(kernel) => kernel,
-        Err(missing) => return Ok(overlay_in_memory(advertised.address, missing)),
-    };
     let guarded = kernel.start_guard(vtep).await;
     guarded.map_err(anyhow::Error::from)?;
     let endpoints = store.endpoints()?;
