@@ -7,6 +7,7 @@ use super::{
     boot::{start_hosts, until_running},
     created::docker,
     drop_in::{address, start},
+    instructions::until_status,
     until_joined,
 };
 
@@ -40,6 +41,23 @@ async fn container_gets_the_fixed_address_of_a_powered_off_host() -> anyhow::Res
         ensure!(refused.contains(part), "{refused}");
     }
     until_running(host, &["db"]).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn new_daemon_reports_a_container_that_has_never_got_its_fixed_address() -> anyhow::Result<()>
+{
+    let mut engines = start_hosts(1, "--subnet 10.9.0.0/24").await?;
+    let host = engines.host(0);
+    let options = "--network app --ip 10.9.0.50 --restart always";
+    start(host, "holder", options).await?;
+    ensure!(start(host, "second", options).await.is_err());
+
+    host.stop_weft()?;
+    host.start_weft(&[])?;
+
+    until_status(host, "second could not start, because another one has").await?;
     engines.end()
 }
 

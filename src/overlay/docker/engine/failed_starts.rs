@@ -269,9 +269,6 @@ impl FailedStarts {
         container: &EngineContainer,
         signals: &StartSignals,
     ) -> Result<bool, ReconcileError> {
-        if listed.is_in_state("created") {
-            return Ok(false);
-        }
         let stops: UserStops = records::read(&self.controller).await?;
         let engine_start = self.process.started_at();
         if engine_start.is_some_and(|start| stops.contains(&listed.id, container, start)) {
@@ -288,7 +285,7 @@ impl FailedStarts {
             self.add_conflict(&listed.id, container, signals);
             return Ok(false);
         }
-        Ok(true)
+        Ok(!listed.is_in_state("created"))
     }
 
     fn add_conflict(&mut self, id: &str, container: &EngineContainer, signals: &StartSignals) {
