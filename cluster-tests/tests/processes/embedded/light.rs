@@ -75,6 +75,26 @@ async fn light_node_is_an_ordinary_member_that_other_networks_skip() -> anyhow::
     cluster.end().await
 }
 
+#[tokio::test]
+async fn light_node_of_a_chaos_test_reports_its_uptime() -> anyhow::Result<()> {
+    let mut cluster = replicas(1)?;
+    let address = cluster[0].address().to_string();
+    let mut light = cluster[0].weft();
+    light.args(["lab-light-node", "light", &address, "lan"]);
+    light.arg(cluster[0].client().socket());
+    light.args(["--join", &address]).env("WEFT_SECRET", OLD);
+
+    cluster[0].start_as(light)?;
+    let first = cluster[0].until_ready().await?.uptime_ms;
+
+    until("the uptime has grown", async || {
+        let now = cluster[0].client().status().await?.uptime_ms;
+        Ok(Observation::when(now > first, || format!("{now} ms")))
+    })
+    .await?;
+    cluster.end().await
+}
+
 async fn beside(cluster: &Cluster, name: &str) -> anyhow::Result<Node> {
     let builder = Node::builder().secret(OLD).name(name).listen("127.0.0.1:0");
     Ok(builder.seed(cluster[0].address()).start().await?)

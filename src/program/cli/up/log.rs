@@ -213,6 +213,10 @@ mod tests {
                 "weft_controller::context=debug",
                 "weft_controller::context=debug,weft_cluster::context=debug,weft_agent::faults=debug,weft_agent::tables::pending_removals=debug",
             ),
+            (
+                "weft::driver=debug",
+                "weft_driver=debug,weft_contract=debug",
+            ),
             ("weft_runtime::join=trace", "weft_transport::join=trace"),
         ] {
             let expected = format!("{DEFAULT},{expected}");
