@@ -49,6 +49,8 @@ fn write_frames(directory: &Path) -> io::Result<()> {
     let messages = [
         (Service::Join, codec::encode(&join)),
         (Service::Keys, vec![0]),
+        // A question to a light node, about the table `t`.
+        (Service::Keys, vec![0xfa, 2, 1, 1, b't']),
         (Service::Raft, vec![1, 0]),
         (Service::Propose, vec![1]),
         (Service::Sync, Request::Members.encode()),
@@ -58,7 +60,7 @@ fn write_frames(directory: &Path) -> io::Result<()> {
         let mut input = vec![NEWEST - OLDEST, 200, 0, NEWEST, service as u8];
         input.extend(len.to_be_bytes());
         input.extend(body);
-        fs::write(directory.join(service.to_string()), input)?;
+        fs::write(directory.join(format!("{service}-{len}")), input)?;
     }
     Ok(())
 }

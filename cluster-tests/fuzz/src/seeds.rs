@@ -7,13 +7,13 @@ use weft::core::{
     model::{Key, TableName, Value},
     netdb::PutMode,
     node::Node,
-    wire::{envelope::Opener, record::records},
+    wire::{envelope::Opener, founding::FoundingId, record::records},
 };
 
 use crate::{
     claim::Claim,
     message::{Delta, Log, LogItem, Number, Record, Reply, Request, Scope, Summary},
-    world::{self, ME, NETWORKS, World, peer},
+    world::{self, ME, NETWORKS, Trust, World, peer},
 };
 
 /// Environment variable with the directory of the corpora. If it is set, a target first writes the real messages there.
@@ -27,28 +27,35 @@ const RUN_FOR: u16 = 4_000;
 pub fn write_if_asked() {
     if let Some(directory) = std::env::var_os(DIRECTORY) {
         check_encodings();
-        write(Path::new(&directory)).expect("the seeds can be written");
+        for trust in Trust::ALL {
+            write(Path::new(&directory), trust).expect("the seeds can be written");
+        }
     }
 }
 
-fn write(directory: &Path) -> io::Result<()> {
-    let mut pair = Pair::new();
+fn write(directory: &Path, trust: Trust) -> io::Result<()> {
+    let mut pair = Pair::new(trust);
     pair.run_peers();
+    if trust == Trust::Secret {
+        pair.note_founded_datagrams();
+    }
     let kinds = ["record", "stream", "datagram"];
     for kind in kinds {
         fs::create_dir_all(directory.join(kind))?;
     }
     for ((kind, len), bytes) in pair.received {
-        let name = format!("{kind:?}-{len}");
+        let name = format!("{trust:?}-{kind:?}-{len}");
         match kind {
             InputKind::Records(_) => {
                 let mut input = vec![0];
                 input.extend(bytes);
                 fs::write(directory.join("record").join(name), input)?;
             }
-            InputKind::Datagram => fs::write(directory.join("datagram").join(name), bytes)?,
+            InputKind::Datagram | InputKind::FoundedDatagram => {
+                fs::write(directory.join("datagram").join(name), bytes)?;
+            }
             InputKind::Request | InputKind::Reply => {
-                fs::write(directory.join("stream").join(name), bytes)?
+                fs::write(directory.join("stream").join(name), bytes)?;
             }
         }
     }
@@ -60,6 +67,8 @@ fn write(directory: &Path) -> io::Result<()> {
 enum InputKind {
     Records(u8),
     Datagram,
+    /// With the id of an allocator in its header.
+    FoundedDatagram,
     Request,
     Reply,
 }
@@ -72,10 +81,10 @@ struct Pair {
 }
 
 impl Pair {
-    fn new() -> Self {
+    fn new(trust: Trust) -> Self {
         let opener = |node| Opener::new(world::CLUSTER, node, world::keyring());
         Self {
-            nodes: [World::new(), World::of(peer(0))],
+            nodes: [ME, peer(0)].map(|node| World::of(node, trust)),
             openers: [opener(ME), opener(peer(0))],
             received: BTreeMap::new(),
         }
@@ -98,6 +107,18 @@ impl Pair {
                 self.forward(at);
                 self.nodes[at].pass(1);
             }
+        }
+    }
+
+    fn note_founded_datagrams(&mut self) {
+        let id = FoundingId::from_bytes([7; 8]).expect("it is not zero");
+        assert!(self.nodes[1].founding.adopt(id));
+        self.write(1, 0);
+        let world = &mut self.nodes[1];
+        world.pass(1_000);
+        world.node.handle_timeout(world.now);
+        while let Some(transmit) = self.nodes[1].node.poll_transmit() {
+            self.note(InputKind::FoundedDatagram, &transmit.datagram);
         }
     }
 

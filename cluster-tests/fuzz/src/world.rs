@@ -18,11 +18,12 @@ use weft::core::{
     node::{self, Node},
     watch::WatchFilter,
     wire::{
-        DATAGRAM_MAX,
+        DATAGRAM_MAX, FOUNDED_DATAGRAM_MAX,
         envelope::Sealer,
+        founding::Founding,
         keyring::{ClusterKey, KeyId, Keyring},
         record::{Batch, RecordKind},
-        signature::Unsigned,
+        signature::{EmptySigner, Signer, Unsigned},
     },
 };
 
@@ -86,6 +87,20 @@ pub fn member(node: NodeId, boot: u8, state: u8) -> MemberUpdate {
     }
 }
 
+/// How the cluster was formed. With a secret, a node reads other headers, records and responses.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Trust {
+    /// With join tokens.
+    Tokens,
+    /// From a shared secret.
+    Secret,
+}
+
+impl Trust {
+    /// Both values.
+    pub const ALL: [Self; 2] = [Self::Tokens, Self::Secret];
+}
+
 type Address = (NetworkId, TableName, Key);
 
 /// The tested node, and its expected state.
@@ -98,6 +113,8 @@ pub struct World {
     pub calls: VecDeque<StreamCall>,
     /// Maximum number of entries that the node has received or written.
     pub brought: usize,
+    /// The id of the allocator, which a node with a secret adopts from a datagram.
+    pub founding: Founding,
     sealers: BTreeMap<NodeId, Sealer>,
     /// The current entries that the node has written, by network.
     written: BTreeMap<NetworkId, BTreeMap<Key, Value>>,
@@ -117,11 +134,15 @@ impl Default for World {
 impl World {
     /// Creates a node that is attached to a network, with two members that are attached too.
     pub fn new() -> Self {
-        Self::of(ME)
+        Self::of(ME, Trust::Tokens)
     }
 
-    /// Creates such a node with another id.
-    pub fn of(me: NodeId) -> Self {
+    /// Creates such a node with any id and trust.
+    pub fn of(me: NodeId, trust: Trust) -> Self {
+        let signer: Arc<dyn Signer> = match trust {
+            Trust::Tokens => Arc::new(Unsigned),
+            Trust::Secret => Arc::new(EmptySigner::new(me)),
+        };
         let now = Now {
             instant: Instant::from_start(Duration::from_secs(1)),
             wall: UnixMillis(now_millis()),
@@ -134,12 +155,16 @@ impl World {
             generation: Generation(1),
             keyring: keyring(),
             membership: MembershipConfig::lan(),
-            signer: Arc::new(Unsigned),
+            signer,
             newest: weft::core::wire::versions::NEWEST,
             netdb: netdb::NetDbConfig::default(),
             seed: 1,
         };
-        let node = Node::new(config, now);
+        let mut node = Node::new(config, now);
+        let founding = Founding::default();
+        if trust == Trust::Secret {
+            node.use_shared_secret(&founding);
+        }
         let sealer = |at| {
             (
                 peer(at),
@@ -152,6 +177,7 @@ impl World {
             now,
             calls: VecDeque::new(),
             brought: 0,
+            founding,
             sealers: (0..3).map(sealer).collect(),
             written: BTreeMap::new(),
             writes: BTreeMap::new(),
@@ -258,8 +284,12 @@ impl World {
     /// Processes the output of the node, whose size is limited.
     pub fn drain(&mut self) {
         let mut bytes = 0;
+        let limit = self
+            .founding
+            .id()
+            .map_or(DATAGRAM_MAX, |_| FOUNDED_DATAGRAM_MAX);
         while let Some(transmit) = self.node.poll_transmit() {
-            assert!(transmit.datagram.len() <= DATAGRAM_MAX);
+            assert!(transmit.datagram.len() <= limit);
             bytes += transmit.datagram.len();
         }
         assert!(bytes <= FLUSH_MAX, "{bytes} bytes at once");

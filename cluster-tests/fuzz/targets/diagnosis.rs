@@ -1,4 +1,4 @@
-//! The queries and answers of a diagnosis, which are JSON, and the probes that arrive through tunnels.
+//! The queries and answers of a diagnosis, also those of light nodes, and the probes that arrive through tunnels.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

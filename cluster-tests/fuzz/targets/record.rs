@@ -3,12 +3,17 @@
 //! Input: the sender, then the payload.
 #![no_main]
 
-use fuzz::world::{World, peer};
+use fuzz::world::{ME, Trust, World, peer};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(init: fuzz::seeds::write_if_asked(), |input: (u8, &[u8])| {
-    let (from, payload) = input;
-    let mut world = World::new();
+    for trust in Trust::ALL {
+        run(trust, input);
+    }
+});
+
+fn run(trust: Trust, (from, payload): (u8, &[u8])) {
+    let mut world = World::of(ME, trust);
     world.brought += payload.len();
     if let Some(datagram) = world.seal(peer(from), payload) {
         drop(world.node.handle_datagram(world.now, &datagram));
@@ -16,4 +21,4 @@ fuzz_target!(init: fuzz::seeds::write_if_asked(), |input: (u8, &[u8])| {
     world.check();
     world.wait(3_000);
     world.check();
-});
+}

@@ -1,13 +1,23 @@
 //! Requests and responses on streams, with arbitrary bytes. Responses arrive with and without a request.
 #![no_main]
 
-use fuzz::world::{World, peer};
+use fuzz::world::{ME, Trust, World, peer};
 use libfuzzer_sys::fuzz_target;
-use weft::core::{netdb::CallId, node::decode_member_list};
+use weft::core::{netdb::CallId, node::SeedList};
 
 fuzz_target!(|bytes: &[u8]| {
-    let mut world = World::new();
-    drop(decode_member_list(bytes));
+    for trust in Trust::ALL {
+        run(trust, bytes);
+    }
+});
+
+fn run(trust: Trust, bytes: &[u8]) {
+    let mut world = World::of(ME, trust);
+    if let Ok(list) = SeedList::decode(bytes)
+        && trust == Trust::Secret
+    {
+        world.node.meet(world.now, peer(2), list);
+    }
     if let Ok(reply) = world.node.handle_stream(world.now, peer(0), bytes) {
         assert!(
             reply.len() < 64 * 1024,
@@ -26,4 +36,4 @@ fuzz_target!(|bytes: &[u8]| {
         drop(world.node.handle_stream_reply(world.now, call.id, bytes));
     }
     world.check();
-});
+}

@@ -2,7 +2,7 @@
 #![no_main]
 
 use arbitrary::Arbitrary;
-use fuzz::world::{self, ME, World, peer};
+use fuzz::world::{self, ME, Trust, World, peer};
 use libfuzzer_sys::fuzz_target;
 use weft::core::wire::{
     envelope::Opener,
@@ -27,7 +27,13 @@ struct Step {
 }
 
 fuzz_target!(|steps: Vec<Step>| {
-    let (mut node, mut other) = (World::new(), World::of(peer(0)));
+    for trust in Trust::ALL {
+        run(trust, &steps);
+    }
+});
+
+fn run(trust: Trust, steps: &[Step]) {
+    let (mut node, mut other) = (World::of(ME, trust), World::of(peer(0), trust));
     let mut opener = Opener::new(world::CLUSTER, ME, world::keyring());
     for step in steps.iter().take(STEPS_MAX) {
         for world in [&mut node, &mut other] {
@@ -52,7 +58,7 @@ fuzz_target!(|steps: Vec<Step>| {
         }
     }
     node.check();
-});
+}
 
 /// Returns the payload with modified membership records; all other records are unchanged.
 fn change(step: &Step, payload: &[u8]) -> Vec<u8> {

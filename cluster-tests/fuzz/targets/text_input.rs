@@ -1,4 +1,4 @@
-//! Text input of users and other programs: tokens, settings, names, CNI configuration.
+//! Text input of users and other programs: tokens, secrets, settings, names, CNI configuration.
 #![no_main]
 
 use std::{fmt::Display, path::PathBuf};
@@ -9,7 +9,7 @@ use weft::{
     api::cni,
     config::{Advertise, LogFormat, Profile, Seed},
     core::model::{ClusterId, EndpointId, Mac, Name, NodeId, TableName, Vni},
-    runtime::trust::{CertifiedName, JoinToken},
+    runtime::trust::{CertifiedName, JoinToken, SharedSecrets},
 };
 
 fuzz_target!(|text: &str| {
@@ -19,6 +19,7 @@ fuzz_target!(|text: &str| {
     survives::<ClusterId>(text);
     survives::<EndpointId>(text);
     survives::<Mac>(text);
+    drop(SharedSecrets::parse(text, text));
     drop(text.parse::<Advertise>());
     drop(text.parse::<Seed>());
     drop(text.parse::<Profile>());

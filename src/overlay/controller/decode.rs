@@ -1,5 +1,6 @@
 //! Decodes stream messages without processing them. Entry point for fuzz tests.
 
+use weft_agent::light::LightQuery;
 use weft_cluster::{MessageDirection, calls::requests::MemberRequest};
 use weft_core::wire::codec;
 use weft_transport::streams::Service;
@@ -18,6 +19,10 @@ pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -
         && let Ok(MemberRequest::Diagnose(query)) = codec::decode(bytes)
     {
         diagnosis::decode_any(&query);
+    } else if service == Service::Keys
+        && let Some(Ok(query)) = LightQuery::from_request(bytes)
+    {
+        read.push(query.to_request().into());
     }
     read
 }

@@ -59,6 +59,11 @@ impl LightQuery {
         codec::encode(&(QUERY_PREFIX, self)).into()
     }
 
+    /// Returns `None` for another request.
+    pub fn from_request(request: &[u8]) -> Option<Result<Self, codec::CodecError>> {
+        request.strip_prefix(&[QUERY_PREFIX]).map(codec::decode)
+    }
+
     async fn answer(self, node: &RunningNode) -> Result<Vec<u8>, AgentError> {
         let handle = &node.agent.handle;
         Ok(match self {
@@ -112,11 +117,11 @@ impl Handler for LightHandler {
                 return Err(rejection(REMOVED_ANSWER));
             }
             self.reachability.record_caller(caller);
-            match (service, request.split_first()) {
-                (Service::Sync | Service::Datagrams, _) => {
+            match service {
+                Service::Sync | Service::Datagrams => {
                     answer_sync(&agent.handle, from, request).await
                 }
-                (Service::Reachability, _) => {
+                Service::Reachability => {
                     answer_reachability(
                         &agent.handle,
                         &self.reachability,
@@ -125,11 +130,13 @@ impl Handler for LightHandler {
                     )
                     .await
                 }
-                (Service::Keys, Some((&QUERY_PREFIX, query))) => {
-                    let query: LightQuery = codec::decode(query).map_err(rejection)?;
+                Service::Keys if let Some(query) = LightQuery::from_request(&request) => {
+                    let query = query.map_err(rejection)?;
                     Ok(query.answer(&self.node).await.map_err(rejection)?.into())
                 }
-                _ => Err(rejection(NO_NETWORKS)),
+                Service::Keys | Service::Raft | Service::Propose | Service::Join => {
+                    Err(rejection(NO_NETWORKS))
+                }
             }
         })
     }

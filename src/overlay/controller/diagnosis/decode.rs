@@ -12,8 +12,8 @@ use weft_core::{
 };
 
 use super::{
-    calls::DiagnosisQuery, node::ProbedReport, published::PortAnswer, sandboxes::ServerAnswer,
-    trace::EndAnswer,
+    calls::DiagnosisQuery, light_nodes, node::ProbedReport, published::PortAnswer,
+    sandboxes::ServerAnswer, trace::EndAnswer,
 };
 
 /// Decodes bytes as a query and as each answer, and encodes the results again.
@@ -29,6 +29,7 @@ pub(crate) fn decode_any(bytes: &[u8]) {
     round_trip::<EntryHashes>(bytes);
     round_trip::<NodeArrivals>(bytes);
     round_trip::<Vec<NetworkDenials>>(bytes);
+    light_nodes::decode_any(bytes);
 }
 
 fn round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {

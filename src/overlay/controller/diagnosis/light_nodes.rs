@@ -90,6 +90,15 @@ pub(super) async fn ask(
     Ok(answer.to_string().into_bytes())
 }
 
+/// Decodes bytes as each answer, for fuzz tests.
+pub(super) fn decode_any(bytes: &[u8]) {
+    let faults = codec::decode::<Vec<LightFault>>(bytes).unwrap_or_default();
+    let findings = Vec::from_iter(faults.into_iter().map(finding));
+    let digests = codec::decode::<LightReplica>(bytes).map(|replica| replica.digests);
+    let hashes = codec::decode::<EntryHashes>(bytes);
+    std::hint::black_box(json!([findings, digests.ok(), hashes.ok()]));
+}
+
 fn finding(fault: LightFault) -> Finding {
     let code = serde_json::from_value(json!(fault.code)).unwrap_or(FaultCode::External);
     let severity = if fault.is_problem {
