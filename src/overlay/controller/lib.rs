@@ -158,8 +158,6 @@ impl Controller {
         let reporter = StatusReporter::new(&cluster, &engine);
         let diagnosis = Diagnostics::new(&DiagnosisInputs {
             cluster: &cluster,
-            parts: &cluster.parts,
-            context,
             engine: &engine,
             services: &services,
             policies: &policies,

@@ -146,11 +146,11 @@ pub(crate) struct DiagnosisClient {
 impl DiagnosisClient {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>, own: Weak<dyn DiagnosisAnswers>) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
-            dialer: inputs.parts.dialer.clone(),
-            forwarder: Forwarder::new(&inputs.parts.handle, &inputs.parts.dialer),
-            cluster: ClusterClient::new(inputs.parts, inputs.context),
+            context: inputs.cluster.context.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
+            dialer: inputs.cluster.parts.dialer.clone(),
+            forwarder: Forwarder::new(&inputs.cluster.parts.handle, &inputs.cluster.parts.dialer),
+            cluster: ClusterClient::new(&inputs.cluster.parts, &inputs.cluster.context),
             members: inputs.cluster.members.clone(),
             own,
         })

@@ -56,7 +56,7 @@ impl ClusterSurvey {
         doctor: &Arc<NodeDoctor>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
+            context: inputs.cluster.context.clone(),
             client: client.clone(),
             peers: peers.clone(),
             doctor: doctor.clone(),

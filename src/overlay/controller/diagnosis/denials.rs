@@ -37,7 +37,7 @@ pub(crate) struct DenialCollector {
 impl DenialCollector {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
+            context: inputs.cluster.context.clone(),
             policies: inputs.policies.clone(),
             client: client.clone(),
         })

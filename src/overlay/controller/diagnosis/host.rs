@@ -100,14 +100,15 @@ pub struct HostInspector {
 impl HostInspector {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
-            registry: inputs.parts.registry.clone(),
-            data_file: inputs.parts.store.clone(),
+            context: inputs.cluster.context.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
+            registry: inputs.cluster.parts.registry.clone(),
+            data_file: inputs.cluster.parts.store.clone(),
             gossip_faults: inputs
+                .cluster
                 .context
                 .faults()
-                .register(GossipFaults::new(inputs.parts, inputs.sandbox_dns)),
+                .register(GossipFaults::new(&inputs.cluster.parts, inputs.sandbox_dns)),
         })
     }
 

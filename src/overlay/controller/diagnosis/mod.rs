@@ -33,7 +33,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use weft_cluster::{ChangeRecorder, Cluster, Context, ControllerError, Dependencies, NodeHealth};
+use weft_cluster::{ChangeRecorder, Cluster, ControllerError, NodeHealth};
 use weft_core::model::NodeId;
 use weft_dns::SandboxDns;
 use weft_transport::streams::CallRejection;
@@ -78,8 +78,6 @@ pub struct DaemonListeners {
 /// The parts of the controller that the diagnosis reads. Each of its own parts keeps only those that it uses.
 pub(super) struct DiagnosisInputs<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) parts: &'a Dependencies,
-    pub(super) context: &'a Context,
     pub(super) engine: &'a EngineEndpoints,
     pub(super) services: &'a Services,
     pub(super) policies: &'a Arc<Policies>,

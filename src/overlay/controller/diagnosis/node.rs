@@ -109,11 +109,11 @@ impl NodeDoctor {
         connections: &Arc<ConnectionChecks>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
-            raft: inputs.parts.raft.clone(),
-            tls: inputs.parts.tls.clone(),
-            store: LocalStore::new(&inputs.parts.store),
+            context: inputs.cluster.context.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
+            raft: inputs.cluster.parts.raft.clone(),
+            tls: inputs.cluster.parts.tls.clone(),
+            store: LocalStore::new(&inputs.cluster.parts.store),
             networks: inputs.cluster.networks.clone(),
             engine: inputs.engine.clone(),
             services: inputs.services.clone(),

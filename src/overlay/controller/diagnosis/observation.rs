@@ -96,10 +96,10 @@ impl PacketObserver {
         sandboxes: &Arc<ProbeSandboxes>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
-            tls: inputs.parts.tls.clone(),
-            registry: inputs.parts.registry.clone(),
+            context: inputs.cluster.context.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
+            tls: inputs.cluster.parts.tls.clone(),
+            registry: inputs.cluster.parts.registry.clone(),
             services: inputs.services.clone(),
             client: client.clone(),
             host: host.clone(),

@@ -51,10 +51,10 @@ impl PeerChecks {
         observer: &Arc<PacketObserver>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
-            tls: inputs.parts.tls.clone(),
-            dialer: inputs.parts.dialer.clone(),
+            context: inputs.cluster.context.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
+            tls: inputs.cluster.parts.tls.clone(),
+            dialer: inputs.cluster.parts.dialer.clone(),
             host: host.clone(),
             observer: observer.clone(),
         })

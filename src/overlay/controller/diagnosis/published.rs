@@ -168,9 +168,9 @@ impl PortChecks {
         observer: &Arc<PacketObserver>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
+            context: inputs.cluster.context.clone(),
             dataplane: inputs.dataplane.clone(),
-            handle: inputs.parts.handle.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
             services: inputs.services.clone(),
             client: client.clone(),
             host: host.clone(),

@@ -122,9 +122,9 @@ pub(crate) struct ProbeSandboxes {
 impl ProbeSandboxes {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
+            context: inputs.cluster.context.clone(),
             dataplane: inputs.dataplane.clone(),
-            store: LocalStore::new(&inputs.parts.store),
+            store: LocalStore::new(&inputs.cluster.parts.store),
             publisher: inputs.cluster.publisher.clone(),
             servers: ProbeServers::default(),
         })

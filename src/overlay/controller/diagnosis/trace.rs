@@ -101,10 +101,10 @@ impl ConnectionTracer {
         peers: &Arc<PeerChecks>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
-            handle: inputs.parts.handle.clone(),
-            registry: inputs.parts.registry.clone(),
-            store: LocalStore::new(&inputs.parts.store),
+            context: inputs.cluster.context.clone(),
+            handle: inputs.cluster.parts.handle.clone(),
+            registry: inputs.cluster.parts.registry.clone(),
+            store: LocalStore::new(&inputs.cluster.parts.store),
             services: inputs.services.clone(),
             policies: inputs.policies.clone(),
             sandbox_dns: inputs.sandbox_dns.clone(),

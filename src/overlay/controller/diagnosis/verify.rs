@@ -40,7 +40,7 @@ pub(crate) struct ReplicaVerifier {
 impl ReplicaVerifier {
     pub(super) fn new(inputs: &DiagnosisInputs<'_>, client: &Arc<DiagnosisClient>) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
+            context: inputs.cluster.context.clone(),
             health: inputs.cluster.health.clone(),
             features: inputs.cluster.features.clone(),
             drivers: inputs.drivers.clone(),

@@ -93,10 +93,10 @@ impl ConnectionChecks {
         observer: &Arc<PacketObserver>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: inputs.context.clone(),
+            context: inputs.cluster.context.clone(),
             dataplane: inputs.dataplane.clone(),
-            handle: inputs.parts.handle.clone(),
-            store: LocalStore::new(&inputs.parts.store),
+            handle: inputs.cluster.parts.handle.clone(),
+            store: LocalStore::new(&inputs.cluster.parts.store),
             services: inputs.services.clone(),
             policies: inputs.policies.clone(),
             sandbox_dns: inputs.sandbox_dns.clone(),
