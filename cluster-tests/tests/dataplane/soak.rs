@@ -18,6 +18,8 @@ use crate::WEFT;
 const STAYING: usize = 3;
 /// The minimum duration of a round.
 const ROUND: Duration = Duration::from_secs(4);
+/// The host of the replicas, which have a secret and no data directory.
+const REPLICA: usize = STAYING + 1;
 /// Number of the entries that each round writes and removes.
 const ENTRIES: usize = 50;
 /// For memory, descriptors and the data file: by how much the maximum may grow in the last quarter. A steady leak that doubles the
@@ -31,8 +33,25 @@ const RESOURCES: [(&str, f64); 3] = [
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and an hour; .ci/release runs it"]
 async fn before_release_memory_descriptors_and_data_file_level_off() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(4)?, STAYING).await?;
+
+    check_resources(cluster, async |_, _| Ok(())).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and an hour; .ci/release runs it"]
+async fn before_release_resources_level_off_with_a_secret_and_changing_replicas()
+-> anyhow::Result<()> {
+    let cluster = Cluster::start_with_secret_on(WEFT, Underlay::create(5)?, STAYING).await?;
+
+    check_resources(cluster, run_replica).await
+}
+
+async fn check_resources(
+    mut cluster: Cluster,
+    after_round: impl AsyncFn(&mut Cluster, usize) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let minutes = std::env::var("WEFT_MINUTES").map_or(Ok(60), |text| text.parse())?;
-    let mut cluster = Cluster::start_on(WEFT, Underlay::create(4)?, STAYING).await?;
     cluster.until_leader().await?;
     cluster.join().await?;
     cluster.create_network(0, "app").await?;
@@ -44,7 +63,11 @@ async fn before_release_memory_descriptors_and_data_file_level_off() -> anyhow::
         let end = Instant::now() + Duration::from_mins(minutes) / 4;
         while Instant::now() < end {
             let next = Instant::now() + ROUND;
-            let done = Box::pin(run_round(&mut cluster, round)).await;
+            let done = Box::pin(async {
+                run_round(&mut cluster, round).await?;
+                after_round(&mut cluster, round).await
+            });
+            let done = done.await;
             done.with_context(|| format!("round {round}"))?;
             sleep_until(next).await;
             for (at, of_node) in of_quarter.iter_mut().enumerate() {
@@ -147,6 +170,32 @@ async fn replace_node(cluster: &mut Cluster, has_failed: bool) -> anyhow::Result
     }
     cluster[STAYING].lose_data()?;
     cluster.join_at(STAYING, 0).await?;
+    cluster.until_members(STAYING + 1).await
+}
+
+/// A replica with a new name starts, writes an entry, and leaves or crashes.
+async fn run_replica(cluster: &mut Cluster, round: usize) -> anyhow::Result<()> {
+    if round == 0 {
+        cluster.add()?;
+        cluster[REPLICA].disable_dataplane();
+        cluster[REPLICA].set("WEFT_EPHEMERAL", "true");
+    }
+    let seed = cluster[round % STAYING].address().to_string();
+    let name = format!("replica{round}");
+    let replica = &mut cluster[REPLICA];
+    replica.set("WEFT_JOIN", &seed);
+    replica.start_as(replica.up_as(&name))?;
+    replica.until_ready().await?;
+    run(
+        replica,
+        &format!("table put _cluster workers {name} idle --wait"),
+    )
+    .await?;
+    if round.is_multiple_of(2) {
+        replica.kill().await?;
+    } else {
+        replica.stop().await?;
+    }
     cluster.until_members(STAYING + 1).await
 }
 
