@@ -1,4 +1,4 @@
-//! Checks of the manual: its links, its length, and the places that name earlier releases.
+//! Checks of the manual: its links, its length, its figures, and the places that name earlier releases.
 
 use std::{
     fs,
@@ -11,6 +11,9 @@ use crate::tidy::{files, root};
 
 /// For all pages in `docs`, counted like `wc -w`. At the limit, remove a subject; do not shorten sentences.
 const MAX_WORDS: usize = 37_000;
+/// For the newest release in the changelog.
+const MAX_RELEASE_WORDS: usize = 1_200;
+const MAX_README_LINES: usize = 169;
 
 #[test]
 fn links_lead_to_files_and_headings() {
@@ -87,6 +90,70 @@ fn manual_is_short() {
     assert!(words <= MAX_WORDS, "the manual has {words} words");
 }
 
+#[test]
+fn readme_and_newest_release_notes_are_short() {
+    let changelog = read(&root().join("CHANGELOG.md"));
+    let newest = changelog.split("\n## ").nth(1).unwrap();
+
+    let lines = read(&root().join("README.md")).lines().count();
+    let words = newest.split_whitespace().count();
+
+    assert!(lines <= MAX_README_LINES, "the README has {lines} lines");
+    assert!(words <= MAX_RELEASE_WORDS, "the release has {words} words");
+}
+
+#[test]
+fn readme_has_the_figures_of_the_performance_page() {
+    let readme = read(&root().join("README.md"));
+    let page = read(&root().join("docs/reference/performance.md"));
+    let library = |system| {
+        let columns = [
+            "median write",
+            "crash known everywhere",
+            "idle traffic of a node",
+        ];
+        columns.map(|column| cell(&page, system, column))
+    };
+    let daemon = |system| {
+        let rows = [
+            "until all show it",
+            "until it is hidden everywhere",
+            "traffic",
+        ];
+        rows.map(|row| cell(&page, row, system))
+    };
+
+    for (system, measured) in [
+        ("**Weft**, 30 library nodes", library("Weft")),
+        (
+            "memberlist (the Rust crate), 30 nodes",
+            library("memberlist, `lan` (default)"),
+        ),
+        ("chitchat, 30 nodes", library("chitchat, 1 s (default)")),
+        ("**Weft**, 100 daemons", daemon("with a secret")),
+        ("Serf, 100 agents", daemon("Serf")),
+    ] {
+        let columns = [
+            "a write reaches all",
+            "a crash is known",
+            "idle traffic of a node",
+        ];
+        let shown = columns.map(|column| cell(&readme, system, column));
+        assert_eq!(shown, measured, "{system}");
+    }
+    let [_, detection, _] = library("chitchat, 20 ms");
+    for text in [
+        format!("a crash is known in {detection} if"),
+        format!("takes {} on", cell(&page, "`cargo run -- demo`", "time")),
+        format!(
+            "then take {}.",
+            cell(&page, "`cargo test --workspace`", "time")
+        ),
+    ] {
+        assert!(readme.contains(&text), "{text}");
+    }
+}
+
 /// Debug builds contain the deliberate defects.
 #[test]
 fn no_page_suggests_the_program_of_a_debug_build() {
@@ -157,6 +224,17 @@ fn pages(folder: &str) -> Vec<PathBuf> {
     let mut found = files(folder);
     found.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
     found
+}
+
+/// Returns a cell of the table that has this column, from the last row that has the cell `row`.
+fn cell<'a>(page: &'a str, row: &str, column: &str) -> &'a str {
+    let cells = |line: &'a str| Vec::from_iter(line.split('|').map(str::trim));
+    let found = page.split("\n\n").find_map(|table| {
+        let mut rows = table.lines().map(cells);
+        let at = rows.next()?.iter().position(|name| *name == column)?;
+        Some(rows.rfind(|cells| cells.contains(&row))?[at])
+    });
+    found.unwrap_or_else(|| panic!("no table has the row {row:?} and the column {column:?}"))
 }
 
 fn local_links(page: &Path) -> Vec<String> {

@@ -490,7 +490,7 @@ async fn until_alive(cluster: &Compose, on: &[Service], count: usize) -> anyhow:
 }
 
 async fn run_table_example(terminal: &Terminal) -> anyhow::Result<()> {
-    let example = section(README, "A table and its watch")?;
+    let example = section(README, "Networks and drivers")?;
     let [first, second] = blocks(example, "sh")[..] else {
         anyhow::bail!("the example must have the commands of two terminals");
     };

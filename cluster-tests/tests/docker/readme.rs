@@ -43,19 +43,18 @@ async fn run_blocks(one: &EngineHost, two: &EngineHost, section: &str) -> anyhow
     let [file] = blocks(section, "yaml")[..] else {
         bail!("the README must have one Compose file");
     };
-    let [init, join, serve, request] = blocks(section, "sh")[..] else {
-        bail!("the README must have four blocks of commands");
+    let [serve, request] = blocks(section, "sh")[..] else {
+        bail!("the README must have a block of commands for each host");
     };
     for host in [one, two] {
         let save = r#"mkdir -p hello && echo "$FILE" > hello/compose.yml"#;
         host.shell(save, &[("FILE", file)]).await?;
     }
-    one.shell(init, &[]).await?;
+    one.shell(serve, &[]).await?;
     let token = one.shell("weft token", &[]).await?;
     let joining = [("HOST1", one.address()), ("TOKEN", token.trim())];
-    two.shell(join, &joining).await?;
-    one.shell(serve, &[]).await?;
-    let page = two.shell(request, &[]).await?;
-    ensure!(blocks(section, "text") == [page.as_str()], "{page}");
+    let page = two.shell(request, &joining).await?;
+    let promised = format!("prints `{}`", page.trim_end());
+    ensure!(section.contains(&promised), "{page}");
     Ok(())
 }

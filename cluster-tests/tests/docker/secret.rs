@@ -20,10 +20,15 @@ const PREPARE: &str = r#"mkdir -p box/bin hello; cp /bin/busybox box/bin; chroot
 #[ignore = "needs root, systemd-nspawn and dpkg-deb"]
 async fn hosts_with_one_configuration_run_the_example_also_after_a_reboot() -> anyhow::Result<()> {
     let example = section(README, "Docker on two hosts")?;
-    let ([file], [_, _, serve, request]) =
-        (&blocks(example, "yaml")[..], &blocks(example, "sh")[..])
-    else {
-        bail!("the README must have one Compose file, and four blocks of commands");
+    // The lines before these form the cluster with a token.
+    let last_lines = blocks(example, "sh")
+        .into_iter()
+        .filter_map(|block| block.lines().last());
+    let ([file], [serve, request]) = (
+        &blocks(example, "yaml")[..],
+        &Vec::from_iter(last_lines)[..],
+    ) else {
+        bail!("the README must have one Compose file, and a block of commands for each host");
     };
     let [configure, start_allocator] = blocks(section(GUIDE, "With a secret")?, "sh")[..] else {
         bail!("the guide must have two blocks of commands");
@@ -57,7 +62,7 @@ async fn hosts_with_one_configuration_run_the_example_also_after_a_reboot() -> a
         hosts[0].shell(serve, &[]).await?;
         for host in &hosts[1..] {
             let page = host.shell(request, &[]).await?;
-            ensure!(page.ends_with(blocks(example, "text")[0]), "{page}");
+            ensure!(page.ends_with("hello from host 1\n"), "{page}");
         }
         hosts[2].until("weft status --all --check").await?;
         if !is_last {
