@@ -220,7 +220,7 @@ async fn isolated_node_reports_true_reasons_and_logs_names() -> anyhow::Result<(
         node,
         "status",
         0,
-        "none: networks and members cannot be changed",
+        "none: networks and registered members cannot be changed",
     )
     .await?;
     let status = node.run_line("status").await?;

@@ -135,7 +135,7 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
     };
     let leader = match status.leader {
         Some(leader) => names.show(leader),
-        None => Tone::Bad.paint("none: networks and members cannot be changed"),
+        None => Tone::Bad.paint("none: networks and registered members cannot be changed"),
     };
     let up = show_duration(Duration::from_millis(status.uptime_ms));
     let docker = status.docker.as_ref().map(show_docker);

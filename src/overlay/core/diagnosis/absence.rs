@@ -77,7 +77,7 @@ pub fn findings(absent: &[AbsentMember], present: &[&Name], has_leader: bool) ->
 
 /// Returns the problem of a node without a leader. `missing` are the voters that are down.
 pub fn without_leader(voters: usize, missing: &[Name]) -> Finding {
-    let effect = "so networks and members cannot be changed";
+    let effect = "so networks and registered members cannot be changed";
     Check::Leader.problem(if missing.len() * 2 >= voters.max(1) {
         format!(
             "the quorum is lost, {effect}: this node reaches {} of {voters} voters; bring back {}. Only if they are lost for good, use `weft cluster recover`",

@@ -4,8 +4,9 @@
 #[rustfmt::skip]
 pub(super) const DESCRIPTIONS: &[(&str, &str)] = &[
     ("Get status", "While the node starts, the response is `not_ready` with the current step."),
-    ("Check health", "Returns 204 if the node is ready, the leader answers and leases addresses, the disk works, and \
-        the data plane works or is disabled. Otherwise returns 503. Tunnels to other nodes and the Docker engine are not \
+    ("Check health", "Returns 204 if the node is ready, its tables are current, the disk works, and the data plane works \
+        or is disabled. If the node has a token or is registered with an allocator, the leader must also answer and lease \
+        addresses. Otherwise returns 503. Tunnels to other nodes and the Docker engine are not \
         checked, because a restart of the daemon would not repair them."),
     ("Add member", "Lets a public host join a cluster behind NAT, as `weft node add` does."),
     ("Remove member", "Revokes the certificate and the keys of a node, and releases its addresses."),

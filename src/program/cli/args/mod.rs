@@ -210,7 +210,7 @@ its remedy. While the node starts, the command exits 6 and names the current ste
 takes up to five seconds.
 
 Exit codes with --check:
-  0  the node is ready, reaches the leader, has disk space, shows no problem, and its data plane works or is disabled
+  0  the node is ready, reaches the leader if the cluster has an allocator, has disk space, shows no problem, and its data plane works or is disabled
   5  Docker containers cannot use Weft's networks or names
   6  any other fault
 

@@ -76,10 +76,11 @@ Examples:
         #[arg(value_name = "KEY=VALUE|KEY-")]
         changes: Vec<LabelChange>,
     },
-    /// Remove a node permanently: its certificate and keys are revoked and its addresses released
+    /// Remove a node permanently: its addresses are released, and with join tokens its certificate and keys are revoked
     #[command(after_help = "\
-For a node that is lost or no longer trusted; on a node that still works, use `weft leave`. The node's certificate is rejected \
-immediately, the datagram keys that it has are retired, and the join token is replaced. If the command is interrupted, for \
+For a node that is lost or no longer trusted; on a node that still works, use `weft leave`. With join tokens, the node's \
+certificate is rejected immediately, the datagram keys that it has are retired, and the token is replaced. With a secret, the \
+command needs an allocator, and revokes nothing. If the command is interrupted, for \
 example because there is no leader, run it again with the node's id.
 
 Examples:
