@@ -269,12 +269,13 @@ async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Even the small segments of streams do not pass this path.
+/// Even the small segments of streams do not pass this path. The check needs 30 s in which a node answers each read, so the fault lasts
+/// long enough for that before or after a stall of the machine.
 #[tokio::test]
 #[ignore = "needs user namespaces"]
 async fn node_that_stays_behind_passes_only_if_its_status_says_so() -> anyhow::Result<()> {
     let violations = async |defects: &str| {
-        let place = with_scenario("[[fault]]\ntype = 'mtu'\nmtu = 570\nnodes = 3\nfor = '40s'")?;
+        let place = with_scenario("[[fault]]\ntype = 'mtu'\nmtu = 570\nnodes = 3\nfor = '75s'")?;
         let mut chaos = chaos(&place, "--nodes 3 --seed 1 --secret --scenario s.toml");
         chaos.env("WEFT_DEFECTS", defects);
         let ran = run(chaos).await?;
