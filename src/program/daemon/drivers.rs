@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fs::{File, TryLockError},
     net::SocketAddr,
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -88,16 +89,18 @@ pub(super) async fn open(
 /// The files of a data plane have fixed names beside the control socket. A second daemon would end the processes of the first one, and
 /// remove its networks.
 fn lock_runtime_directory(socket: &Path) -> Result<File, DaemonError> {
-    // The store may have locked the directory of the socket itself.
-    let directory = namespaces(socket);
-    let cannot_lock = || format!("cannot lock {}", directory.display());
-    let file = File::open(&directory).with_context(cannot_lock)?;
+    // Others lock the directories: the store that of the data, and `ip netns` and Podman `/run/netns`.
+    let path = socket.with_file_name("dataplane.lock");
+    let cannot_lock = || format!("cannot lock {}", path.display());
+    let mut options = File::options();
+    options.append(true).create(true).mode(0o600);
+    let file = options.open(&path).with_context(cannot_lock)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
             let message = format!(
-                "{} is in use by another daemon with a data plane: choose a --socket in another directory",
-                directory.display()
+                "{} is locked by another daemon with a data plane: choose a --socket in another directory",
+                path.display()
             );
             Err(Failure::new(Code::InUse, message).into())
         }
