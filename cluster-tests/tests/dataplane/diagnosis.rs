@@ -300,7 +300,8 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and the programs of the previous release and of 0.3.0"]
-async fn trace_follows_an_encrypted_network_also_to_earlier_releases() -> anyhow::Result<()> {
+async fn before_release_trace_follows_an_encrypted_network_also_to_earlier_releases()
+-> anyhow::Result<()> {
     let mut cluster = super::encryption::start(Underlay::create(2)?, 2).await?;
     create_network(&cluster, "--encrypted").await?;
     let _client = join(&cluster, 0, "app", "client").await?;

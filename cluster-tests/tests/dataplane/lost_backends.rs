@@ -31,7 +31,7 @@ async fn connections_end_with_a_policy_and_after_a_restart_of_the_daemon() -> an
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip and the program of release 0.4.0"]
-async fn connections_end_with_a_policy_and_after_an_upgrade() -> anyhow::Result<()> {
+async fn before_release_connections_end_with_a_policy_and_after_an_upgrade() -> anyhow::Result<()> {
     let previous = Release("0.4.0").program()?;
     lose_backend(&previous, "--ipv6 -o weft.policy=enforce", true).await
 }

@@ -206,7 +206,8 @@ async fn ports_continue_while_their_host_joins_and_leaves() -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip, nft and the program of release 0.3.0"]
-async fn upgrade_from_0_3_0_loses_no_request_and_can_be_rolled_back() -> anyhow::Result<()> {
+async fn before_release_upgrade_from_0_3_0_loses_no_request_and_can_be_rolled_back()
+-> anyhow::Result<()> {
     let previous = Release("0.3.0").program()?;
     let mut cluster =
         Cluster::start_on_with(&previous, Underlay::create(3)?, 2, Profile::Wan).await?;

@@ -200,7 +200,8 @@ async fn port_of_another_program_is_taken_only_after_a_command() -> anyhow::Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, ip, nft and the program of release 0.3.0"]
-async fn label_is_refused_for_a_port_in_use_on_an_older_node() -> anyhow::Result<()> {
+async fn before_release_label_is_refused_for_a_port_in_use_on_an_older_node() -> anyhow::Result<()>
+{
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
     cluster[1]
         .restart_with(Release("0.3.0").program()?.as_ref())

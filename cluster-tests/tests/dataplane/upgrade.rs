@@ -29,7 +29,7 @@ async fn before_release_upgrade_from_0_4_0_and_rollback_lose_no_packets() -> any
 /// That release has no guard of the tunnels, and no transparent proxy for DNS.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, tcpdump and the program of release 0.3.0"]
-async fn upgrade_from_0_3_0_and_rollback_lose_no_packets() -> anyhow::Result<()> {
+async fn before_release_upgrade_from_0_3_0_and_rollback_lose_no_packets() -> anyhow::Result<()> {
     upgrade_and_roll_back(Release("0.3.0"), false).await?;
     upgrade_and_roll_back(Release("0.3.0"), true).await
 }

@@ -38,7 +38,8 @@ async fn images_give_no_instructions_and_restrictions_are_not_dropped() -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and the program of release 0.3.0"]
-async fn upgrade_withdraws_labels_of_images_and_names_ignored_options() -> anyhow::Result<()> {
+async fn before_release_upgrade_withdraws_labels_of_images_and_names_ignored_options()
+-> anyhow::Result<()> {
     let mut engines = Engines::start(&Release("0.3.0").program()?, 1).await?;
     engines.start_weft().await?;
     let host = &engines.hosts()[0];

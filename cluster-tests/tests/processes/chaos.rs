@@ -154,7 +154,8 @@ async fn cluster_from_a_secret_survives_new_starts_and_a_new_secret() -> anyhow:
 
 #[tokio::test]
 #[ignore = "needs user namespaces and the program of release 0.4.0"]
-async fn release_without_the_guarantees_of_tables_violates_their_checks() -> anyhow::Result<()> {
+async fn before_release_release_without_the_guarantees_of_tables_violates_their_checks()
+-> anyhow::Result<()> {
     let place = with_scenario(RETURNING_OWNERS)?;
     let line = format!(
         "--nodes 5 --seed 1 --scenario s.toml --converge-within 5s --program {}",
@@ -517,7 +518,7 @@ async fn cluster_stays_correct_during_upgrade_and_rollback() -> anyhow::Result<(
 
 #[tokio::test]
 #[ignore = "needs user namespaces and the program of release 0.3.0"]
-async fn run_without_any_fault_is_incomplete() -> anyhow::Result<()> {
+async fn before_release_run_without_any_fault_is_incomplete() -> anyhow::Result<()> {
     let place = with_scenario("[[fault]]\ntype = 'clock'\nnodes = 1\nstep = '1s'\nfor = '0s'")?;
     let line = format!(
         "--nodes 3 --scenario s.toml --program {} -- true",

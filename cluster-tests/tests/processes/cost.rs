@@ -111,7 +111,7 @@ async fn restarted_node_opens_at_most_twelve_connections() -> anyhow::Result<()>
 /// That release knows only explicit attachments.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of release 0.4.0"]
-async fn rolled_back_node_reaches_the_nodes_without_entries() -> anyhow::Result<()> {
+async fn before_release_rolled_back_node_reaches_the_nodes_without_entries() -> anyhow::Result<()> {
     let previous = Release("0.4.0").program()?;
     let mut cluster = Cluster::start(WEFT, 3).await?;
     create_synced_network(&cluster, "app").await?;

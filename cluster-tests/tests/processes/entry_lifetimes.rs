@@ -153,7 +153,7 @@ async fn renewal_adds_no_log_entry_and_no_event() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs the program of release 0.4.0"]
-async fn rollback_ends_temporary_entries_for_good() -> anyhow::Result<()> {
+async fn before_release_rollback_ends_temporary_entries_for_good() -> anyhow::Result<()> {
     let mut cluster = with_network(2).await?;
     succeed(&cluster[1], "endpoint create app web --join").await?;
     for arguments in ["a 1", "a 1 --ttl 1h", "b 1 --endpoint web", "c 1 --wait"] {

@@ -15,7 +15,7 @@ const ENFORCE: &str = "network update app --option weft.policy=enforce";
 
 #[tokio::test]
 #[ignore = "needs the program of release 0.3.0"]
-async fn older_node_and_policy_exclude_each_other() -> anyhow::Result<()> {
+async fn before_release_older_node_and_policy_exclude_each_other() -> anyhow::Result<()> {
     let older = Release("0.3.0").program()?;
     let older = Path::new(&older);
     let mut cluster = Cluster::start(WEFT, 3).await?;

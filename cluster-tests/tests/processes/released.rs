@@ -211,13 +211,13 @@ async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> a
 
 #[tokio::test]
 #[ignore = "needs the program of release 0.4.0"]
-async fn nodes_of_0_4_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+async fn before_release_nodes_of_0_4_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
     mixed_cluster_works(Release("0.4.0"), use_features_of_0_4_0).await
 }
 
 #[tokio::test]
 #[ignore = "needs the program of release 0.3.0"]
-async fn nodes_of_0_3_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+async fn before_release_nodes_of_0_3_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
     mixed_cluster_works(Release("0.3.0"), use_features_of_0_3_0).await
 }
 

@@ -52,7 +52,7 @@ async fn restart_and_crash_do_not_change_the_winner() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs the program of release 0.4.0"]
-async fn entry_without_a_time_never_beats_one_with_a_time() -> anyhow::Result<()> {
+async fn before_release_entry_without_a_time_never_beats_one_with_a_time() -> anyhow::Result<()> {
     let released = Release("0.4.0").program()?;
     let mut cluster = with_network(2).await?;
     succeed(&cluster[1], "table put app t kept 1").await?;

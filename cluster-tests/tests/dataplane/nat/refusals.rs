@@ -91,7 +91,7 @@ async fn network_that_blocks_udp_is_reported() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and the program of release 0.3.0"]
-async fn older_members_and_tunnels_exclude_each_other() -> anyhow::Result<()> {
+async fn before_release_older_members_and_tunnels_exclude_each_other() -> anyhow::Result<()> {
     let older = Release("0.3.0").program()?;
     let mut sites = vec![Site::Public; 5];
     sites[2] = Site::keeping_ports(1);

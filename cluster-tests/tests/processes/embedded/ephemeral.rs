@@ -148,7 +148,7 @@ async fn failed_members_cost_no_quorum_and_are_removed() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs the program of release 0.4.0"]
-async fn leader_of_0_4_0_keeps_its_quorum_too() -> anyhow::Result<()> {
+async fn before_release_leader_of_0_4_0_keeps_its_quorum_too() -> anyhow::Result<()> {
     come_and_go_beside(&Release("0.4.0").program()?).await
 }
 
