@@ -39,10 +39,8 @@ fn write_frames(directory: &Path) -> io::Result<()> {
     let join = JoinRequest {
         version: VERSION,
         node: peer(0),
-        name: Name::new("n1").expect("a name"),
-        csr_der: node_key()
-            .csr(peer(0))
-            .expect("the signing request can be created"),
+        name: Name::new("n1").map_err(io::Error::other)?,
+        csr_der: node_key().csr(peer(0)).map_err(io::Error::other)?,
         secret: [7; 16],
         listen: ([0, 0, 0, 0], 9_338).into(),
     };
@@ -56,7 +54,7 @@ fn write_frames(directory: &Path) -> io::Result<()> {
         (Service::Sync, Request::Members.encode()),
     ];
     for (service, body) in messages {
-        let len = u32::try_from(body.len()).expect("the body is short");
+        let len = u32::try_from(body.len()).map_err(io::Error::other)?;
         let mut input = vec![NEWEST - OLDEST, 200, 0, NEWEST, service as u8];
         input.extend(len.to_be_bytes());
         input.extend(body);
@@ -69,12 +67,8 @@ fn write_frames(directory: &Path) -> io::Result<()> {
 fn write_certificates(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let ca = authority();
-    let (_, cross) = ca
-        .successor(world::CLUSTER)
-        .expect("the successor can be created");
-    let request = node_key()
-        .csr(peer(0))
-        .expect("the signing request can be created");
+    let (_, cross) = ca.successor(world::CLUSTER).map_err(io::Error::other)?;
+    let request = node_key().csr(peer(0)).map_err(io::Error::other)?;
     let kept = credentials(peer(0));
     let messages = [
         ("node", 2, signed_part(&kept.cert_der)),

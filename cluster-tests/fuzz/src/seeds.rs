@@ -133,7 +133,7 @@ impl Pair {
         let address = (NETWORKS[1], &table, &key);
         let len = if millis == 900 { 5_000 } else { 20 };
         let (now, node) = (world.now, &mut world.node);
-        if millis % 300 == 0 {
+        if millis.is_multiple_of(300) {
             let value = Value::new(vec![b'v'; len]).expect("within the limits");
             drop(node.put(now, address, &value, PutMode::Upsert));
         } else if millis % 700 == 10 {
