@@ -9,7 +9,7 @@ pub(super) const DESCRIPTIONS: &[(&str, &str)] = &[
         addresses. Otherwise returns 503. Tunnels to other nodes and the Docker engine are not \
         checked, because a restart of the daemon would not repair them."),
     ("Add member", "Lets a public host join a cluster behind NAT, as `weft node add` does."),
-    ("Remove member", "Revokes the certificate and the keys of a node, and releases its addresses."),
+    ("Remove member", "Releases the addresses of a node. With join tokens, it also revokes its certificate and keys."),
     ("Get labels", "Returns the labels of this node."),
     ("Leave cluster", "Removes this node permanently. The daemon deletes its state and stops."),
     ("Confirm cluster state", "`wait_ms` is 10000 by default. If `here` is at least `agreed` in the response, later reads \
